@@ -4,10 +4,10 @@
 //! sent, sorted and searched in the freeze. As bits, a GiB takes 32 KiB whatever its pattern. [`super::ranges`] suits
 //! few ranges of any length.
 
+use linux::mapping::PAGE;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
-const PAGE: u64 = 4096;
 const WORDS: usize = 64;
 const WORD_PAGES: u64 = u64::BITS as u64;
 /// Pages of one entry: 16 MiB of memory.

@@ -1,54 +1,32 @@
 //! Batches of injected calls on the live kernel.
 
+mod common;
+
 use checkpoint::tracee::{Call, NewThread, Recovered, Tracee, TraceeError, recover};
+use common::own_pids;
+use common::victim::Victim;
+use common::wait::{await_call, await_state};
 use nix::errno::Errno;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use std::fs;
-use std::io::{BufRead, BufReader, Read};
-use std::process::{Child, Command, Stdio};
-use std::time::{Duration, Instant};
+use std::io::{BufRead, BufReader};
+use std::process::{Command, Stdio};
 
-struct Victim {
-    child: Child,
-    output: BufReader<std::process::ChildStdout>,
+/// A program that reports each SIGUSR1.
+fn idle() -> Victim {
+    Victim::ready(
+        "signal.signal(signal.SIGUSR1, lambda *_: tell('usr1'))\ntell('ready')\nwhile True: time.sleep(1)",
+    )
 }
 
-impl Victim {
-    /// Starts a Python program, which prints `ready`.
-    fn start(code: &str) -> Victim {
-        let code = format!("import os, signal, sys, time\n{code}");
-        let mut child =
-            Command::new("python3").args(["-u", "-c", &code]).stdout(Stdio::piped()).spawn().expect("starts");
-        let mut output = BufReader::new(child.stdout.take().expect("a pipe"));
-        let mut line = String::new();
-        output.read_line(&mut line).expect("a line");
-        assert_eq!(line, "ready\n");
-        Victim { child, output }
-    }
-
-    fn idle() -> Victim {
-        Victim::start("print('ready')\nwhile True: time.sleep(1)")
-    }
-
-    fn pid(&self) -> i32 {
-        self.child.id() as i32
-    }
-
-    fn frozen(&self) -> Tracee {
-        let mut tracee = Tracee::freeze(self.pid()).expect("freezes");
-        tracee.install_stub(&[]).expect("stub");
-        tracee
-    }
+fn frozen(victim: &Victim) -> Tracee {
+    let mut tracee = Tracee::freeze(victim.pid()).expect("freezes");
+    tracee.install_stub(&[]).expect("stub");
+    tracee
 }
 
-impl Drop for Victim {
-    fn drop(&mut self) {
-        let _ = self.child.kill();
-        let _ = self.child.wait();
-    }
-}
-
+/// A sleep, by a call that Python itself does not make.
 fn nap(millis: u64) -> Call {
     let time = [0u64.to_le_bytes(), (millis * 1_000_000).to_le_bytes()].concat();
     Call::must("sleeping", libc::SYS_nanosleep, [0; 6]).input(0, &time)
@@ -58,22 +36,9 @@ fn ask(nr: libc::c_long) -> Call {
     Call::must("asking", nr, [0; 6])
 }
 
-fn state(pid: i32) -> char {
-    let stat = fs::read_to_string(format!("/proc/{pid}/stat")).expect("stat");
-    stat.rsplit(") ").next().and_then(|rest| rest.chars().next()).expect("a state")
-}
-
-fn until(what: &str, mut holds: impl FnMut() -> bool) {
-    let deadline = Instant::now() + Duration::from_secs(20);
-    while !holds() {
-        assert!(Instant::now() < deadline, "{what} does not come about");
-        std::thread::sleep(Duration::from_millis(5));
-    }
-}
-
 #[test]
 fn results_and_answers_come_in_order_and_no_trace_stays() {
-    let victim = Victim::idle();
+    let victim = idle();
     let pid = victim.pid();
     let look = || {
         let status = fs::read_to_string(format!("/proc/{pid}/status")).expect("status");
@@ -82,7 +47,7 @@ fn results_and_answers_come_in_order_and_no_trace_stays() {
     };
     let before = look();
     for _ in 0..100 {
-        let mut tracee = victim.frozen();
+        let mut tracee = frozen(&victim);
         let calls = [
             ask(libc::SYS_getpid),
             Call::must("uname", libc::SYS_uname, [0; 6]).output(0, 390),
@@ -106,8 +71,8 @@ fn results_and_answers_come_in_order_and_no_trace_stays() {
 
 #[test]
 fn it_stops_where_it_must() {
-    let victim = Victim::idle();
-    let mut tracee = victim.frozen();
+    let victim = idle();
+    let mut tracee = frozen(&victim);
     let fails = Call::must("closing nothing", libc::SYS_close, [9999, 0, 0, 0, 0, 0]);
     let calls = [ask(libc::SYS_getpid), fails, ask(libc::SYS_getpid)];
     let replies = tracee.batch(0, &calls).expect("runs");
@@ -125,8 +90,8 @@ fn it_stops_where_it_must() {
 
 #[test]
 fn long_batches_go_in_rounds() {
-    let victim = Victim::idle();
-    let mut tracee = victim.frozen();
+    let victim = idle();
+    let mut tracee = frozen(&victim);
     let calls: Vec<Call> = (0..5000)
         .map(|n: u64| {
             // The call returns the bytes that it is given: the mask, unchanged.
@@ -150,8 +115,8 @@ fn long_batches_go_in_rounds() {
 
 #[test]
 fn structures_may_point_to_bytes() {
-    let mut victim = Victim::idle();
-    let mut tracee = victim.frozen();
+    let victim = idle();
+    let mut tracee = frozen(&victim);
     let mut iov = [0u8; 32];
     iov[8..16].copy_from_slice(&6u64.to_le_bytes());
     iov[24..32].copy_from_slice(&6u64.to_le_bytes());
@@ -161,20 +126,18 @@ fn structures_may_point_to_bytes() {
         .within(16, b"world\n");
     assert_eq!(tracee.must_all(0, &[call]).expect("writes")[0].value, 12);
     tracee.thaw().expect("thaws");
-    let mut line = String::new();
-    victim.output.read_line(&mut line).expect("a line");
-    assert_eq!(line, "hello world\n");
+    assert_eq!(victim.line(), "hello world");
 }
 
 #[test]
 fn threads_run_theirs_at_the_same_time() {
-    let victim = Victim::start(
+    let victim = Victim::ready(
         "import threading\n\
          [threading.Thread(target=time.sleep, args=(100,), daemon=True).start() for _ in range(150)]\n\
-         print('ready')\ntime.sleep(100)",
+         tell('ready')\ntime.sleep(100)",
     );
     for _ in 0..5 {
-        let mut tracee = victim.frozen();
+        let mut tracee = frozen(&victim);
         assert_eq!(tracee.thread_count(), 151);
         let calls = [ask(libc::SYS_gettid), nap(5), ask(libc::SYS_gettid)];
         let jobs: Vec<(usize, &[Call])> = (0..151).map(|i| (i, calls.as_slice())).collect();
@@ -192,30 +155,12 @@ fn threads_run_theirs_at_the_same_time() {
 }
 
 #[test]
-fn an_interrupted_sleep_ends_in_time() {
-    let mut victim =
-        Victim::start("print('ready')\nstart = time.time()\ntime.sleep(2)\nprint(time.time() - start)");
-    for _ in 0..20 {
-        let mut tracee = victim.frozen();
-        tracee.must_all(0, &[ask(libc::SYS_getpid), nap(1)]).expect("runs");
-        tracee.thaw().expect("thaws");
-        std::thread::sleep(Duration::from_millis(20));
-    }
-    let mut text = String::new();
-    victim.output.read_to_string(&mut text).expect("its time");
-    let took: f64 = text.trim().parse().expect("a number");
-    assert!(took >= 2.0, "{took} s");
-}
-
-#[test]
 fn signals_that_come_meanwhile_are_not_lost() {
-    let mut victim = Victim::start(
-        "signal.signal(signal.SIGUSR1, lambda *_: print('usr1'))\nprint('ready')\nwhile True: time.sleep(1)",
-    );
+    let victim = idle();
     let pid = victim.pid();
-    let mut tracee = victim.frozen();
+    let mut tracee = frozen(&victim);
     let sender = std::thread::spawn(move || {
-        std::thread::sleep(Duration::from_millis(100));
+        await_call(pid, libc::SYS_nanosleep);
         kill(Pid::from_raw(pid), Signal::SIGUSR1).expect("sends");
         kill(Pid::from_raw(pid), Signal::SIGSTOP).expect("sends");
     });
@@ -223,33 +168,31 @@ fn signals_that_come_meanwhile_are_not_lost() {
     assert_eq!(tracee.must_all(0, &calls).expect("runs")[1].value, i64::from(pid));
     sender.join().expect("has sent");
     tracee.thaw().expect("thaws");
-    until("the stop", || state(pid) == 'T');
+    await_state(pid, 'T');
     kill(Pid::from_raw(pid), Signal::SIGCONT).expect("sends");
-    let mut line = String::new();
-    victim.output.read_line(&mut line).expect("a line");
-    assert_eq!(line, "usr1\n");
+    assert_eq!(victim.line(), "usr1");
 }
 
 #[test]
 fn who_is_killed_meanwhile_has_died() {
-    let victim = Victim::idle();
+    let victim = idle();
     let pid = victim.pid();
-    let mut tracee = victim.frozen();
+    let mut tracee = frozen(&victim);
     let killer = std::thread::spawn(move || {
-        std::thread::sleep(Duration::from_millis(100));
+        await_call(pid, libc::SYS_nanosleep);
         kill(Pid::from_raw(pid), Signal::SIGKILL).expect("sends");
     });
-    let error = tracee.must_all(0, &[nap(900), nap(900)]).expect_err("dies");
+    let error = tracee.must_all(0, &[nap(900), ask(libc::SYS_pause)]).expect_err("dies");
     assert!(matches!(error, TraceeError::Died { .. }), "{error}");
     killer.join().expect("has sent");
 }
 
 #[test]
 fn a_leader_that_is_killed_in_a_single_call_has_died() {
-    let victim = Victim::start(
-        "import threading\nthreading.Thread(target=time.sleep, args=[999]).start()\nprint('ready')",
+    let victim = Victim::ready(
+        "import threading\nthreading.Thread(target=time.sleep, args=[999]).start()\ntell('ready')",
     );
-    let mut tracee = victim.frozen();
+    let mut tracee = frozen(&victim);
     let error = tracee
         .syscall(0, libc::SYS_kill, [victim.pid() as u64, libc::SIGKILL as u64, 0, 0, 0, 0])
         .expect_err("dies");
@@ -272,9 +215,7 @@ fn tracer_to_be_killed() {
 
 #[test]
 fn a_killed_tracer_loses_nothing() {
-    let mut victim = Victim::start(
-        "signal.signal(signal.SIGUSR1, lambda *_: print('usr1'))\nprint('ready')\nwhile True: time.sleep(1)",
-    );
+    let victim = idle();
     let pid = victim.pid();
     let before = fs::read_to_string(format!("/proc/{pid}/maps")).expect("maps");
     for wait_for_its_end in [false, true] {
@@ -286,38 +227,23 @@ fn a_killed_tracer_loses_nothing() {
             .expect("starts");
         let output = BufReader::new(tracer.stdout.take().expect("a pipe"));
         assert!(output.lines().any(|line| line.is_ok_and(|line| line.contains("at it"))));
-        std::thread::sleep(Duration::from_millis(120));
+        await_call(pid, libc::SYS_nanosleep);
         tracer.kill().expect("kills");
         tracer.wait().expect("reaps");
         kill(Pid::from_raw(pid), Signal::SIGUSR1).expect("sends");
         if wait_for_its_end {
             // The process goes through the rest of the batch, and into the hold loop: pause(2).
-            until("the hold loop", || {
-                fs::read_to_string(format!("/proc/{pid}/syscall")).is_ok_and(|text| text.starts_with("34 "))
-            });
+            await_call(pid, libc::SYS_pause);
         }
         assert_eq!(recover(pid).expect("recovers"), Recovered::Thawed);
-        let mut line = String::new();
-        victim.output.read_line(&mut line).expect("a line");
-        assert_eq!(line, "usr1\n");
+        assert_eq!(victim.line(), "usr1");
         assert_eq!(fs::read_to_string(format!("/proc/{pid}/maps")).expect("maps"), before);
     }
 }
 
-/// TIDs that nobody else can take, as the test is alone in a PID namespace. `None`: the calling test has been run there, and has passed.
+/// TIDs that nobody else can take. `None`: the calling test has passed in a PID namespace of its own.
 fn free_tids(count: usize) -> Option<Vec<i32>> {
-    if std::process::id() == 1 {
-        return Some((1000..).take(count).collect());
-    }
-    let mut alone = Command::new("unshare");
-    alone.args(["--pid", "--fork", "--mount-proc"]).arg(std::env::current_exe().expect("this program"));
-    let ran = alone
-        .args(["--exact", std::thread::current().name().expect("a test")])
-        .output()
-        .expect("unshare starts");
-    let said = String::from_utf8_lossy(&ran.stdout) + String::from_utf8_lossy(&ran.stderr);
-    assert!(said.contains("ok. 1 passed"), "{said}");
-    None
+    own_pids::enter(|_| ()).then(|| (1000..).filter(|&tid| !common::wait::exists(tid)).take(count).collect())
 }
 
 fn name(text: &str) -> Call {
@@ -334,8 +260,8 @@ fn end_others(tracee: &mut Tracee) {
 #[test]
 fn new_threads_have_made_their_calls_when_they_stand() {
     let Some(tids) = free_tids(700) else { return };
-    let victim = Victim::idle();
-    let mut tracee = victim.frozen();
+    let victim = idle();
+    let mut tracee = frozen(&victim);
     // There are more threads than a round has room for, and some of them have no calls to make.
     let calls = |n: usize| (0..n % 7).map(|k| name(&format!("{n} {k}"))).collect::<Vec<Call>>();
     let thread = |(n, &tid): (usize, &i32)| NewThread { tid, clear_child_tid: 0, calls: calls(n) };
@@ -344,7 +270,7 @@ fn new_threads_have_made_their_calls_when_they_stand() {
     assert_eq!(tracee.thread_count(), 701);
     for (n, &tid) in tids.iter().enumerate() {
         assert!(tracee.index_of(tid).is_some(), "thread {tid} is not known");
-        assert_eq!(state(tid), 't');
+        assert_eq!(common::wait::state(tid), Some('t'));
         let found = fs::read_to_string(format!("/proc/{tid}/comm")).expect("a name");
         let wanted = if n % 7 == 0 { "python3".to_string() } else { format!("{n} {}", n % 7 - 1) };
         assert_eq!(found.trim(), wanted);
@@ -356,14 +282,14 @@ fn new_threads_have_made_their_calls_when_they_stand() {
     assert!(replies.iter().zip(1..).all(|(replies, i)| replies[0].value == i64::from(tracee.tid(i))));
     end_others(&mut tracee);
     tracee.thaw().expect("thaws");
-    until("it sleeps on", || state(victim.pid()) == 'S');
+    victim.wait_for_state('S');
 }
 
 #[test]
 fn what_fails_of_new_threads_is_named() {
     let Some(tids) = free_tids(3) else { return };
-    let victim = Victim::idle();
-    let mut tracee = victim.frozen();
+    let victim = idle();
+    let mut tracee = frozen(&victim);
     let new = |calls: [Vec<Call>; 3]| -> Vec<NewThread> {
         let thread = |(&tid, calls)| NewThread { tid, clear_child_tid: 0, calls };
         tids.iter().zip(calls).map(thread).collect()
@@ -394,19 +320,20 @@ fn what_fails_of_new_threads_is_named() {
     assert!(matches!(error, TraceeError::Unfit { .. }), "{error}");
     end_others(&mut tracee);
     tracee.thaw().expect("thaws");
-    until("it sleeps on", || state(victim.pid()) == 'S');
+    victim.wait_for_state('S');
 }
 
 #[test]
 fn a_stop_meanwhile_does_not_keep_new_threads_from_their_calls() {
     let Some(tids) = free_tids(5) else { return };
-    let victim = Victim::idle();
+    let victim = idle();
     let pid = victim.pid();
-    let mut tracee = victim.frozen();
+    let mut tracee = frozen(&victim);
     let thread = |tid: i32| NewThread { tid, clear_child_tid: 0, calls: vec![nap(400), name("through")] };
     let new: Vec<NewThread> = tids.into_iter().map(thread).collect();
+    let first = new[0].tid;
     let stopper = std::thread::spawn(move || {
-        std::thread::sleep(Duration::from_millis(150));
+        await_call(first, libc::SYS_nanosleep);
         kill(Pid::from_raw(pid), Signal::SIGSTOP).expect("sent");
     });
     tracee.add_threads(0, &new).expect("makes them");
@@ -417,7 +344,7 @@ fn a_stop_meanwhile_does_not_keep_new_threads_from_their_calls() {
     }
     end_others(&mut tracee);
     tracee.thaw().expect("thaws");
-    until("it is stopped", || state(pid) == 'T');
+    await_state(pid, 'T');
     kill(Pid::from_raw(pid), Signal::SIGCONT).expect("sent");
-    until("it sleeps on", || state(pid) == 'S');
+    await_state(pid, 'S');
 }

@@ -1,16 +1,15 @@
 //! Blockers: whatever an image cannot carry is named, and the process never notices the look.
 
-mod victim;
+mod common;
 
 use checkpoint::inspect::{Rules, inspect, inspect_tree};
+use common::victim::Victim;
 use std::fs;
 use std::process::Command;
-use victim::Victim;
 
 /// Starts a program, lets it get ready, and returns the blockers that are found.
 fn refusals(code: &str, rules: Rules) -> Vec<String> {
-    let victim = Victim::python(&format!("{code}\ntell('ready'); time.sleep(60)\n"));
-    assert_eq!(victim.line(), "ready");
+    let victim = Victim::ready(&format!("{code}\ntell('ready'); time.sleep(60)\n"));
     let before = victim.settled();
     let found = texts(victim.pid(), rules);
     // A sleeping process that was stopped, or asked anything, would have been on a CPU.
@@ -342,7 +341,7 @@ fn kernel_states() {
 fn texts_of_zombie() -> Vec<String> {
     let mut child = Command::new("true").spawn().expect("starts");
     let pid = child.id() as i32;
-    std::thread::sleep(std::time::Duration::from_millis(200));
+    common::wait::await_state(pid, 'Z');
     let found = inspect(pid, Rules::Homed).expect("looks");
     child.wait().expect("waits");
     found.blockers.into_iter().map(|blocker| blocker.what).collect()
@@ -378,8 +377,7 @@ fn time_namespaces() {
                 with open('/proc/self/timens_offsets', 'w') as f: f.write('monotonic 1000 0\\n')\n\
                 if os.fork() == 0: libc.prctl(1, 9); time.sleep(60)\n\
                 if libc.setns(own, 0x80): raise OSError('setns')\nos.close(own)\n";
-    let victim = Victim::python(&format!("{code}\ntell('ready'); time.sleep(60)\n"));
-    assert_eq!(victim.line(), "ready");
+    let victim = Victim::ready(&format!("{code}\ntell('ready'); time.sleep(60)\n"));
     for rules in [Rules::Standalone, Rules::Homed] {
         let found = inspect_tree(victim.pid(), rules, &[]).expect("looks");
         let found: Vec<String> =

@@ -1,13 +1,14 @@
 //! `migckpt dump`, `inspect` and `verify`, as a user types them.
 
-mod victim;
+mod common;
 
+use common::victim::Victim;
+use common::wait::until;
 use std::fs;
+use std::os::fd::AsFd;
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::process::{Child, Command, Output, Stdio};
-use std::time::{Duration, Instant};
-use victim::Victim;
 
 const COUNTER: &str = "import signal\nsignal.signal(signal.SIGUSR1, lambda *a: None)\n\
                        x = bytearray(b'abc' * 1000000); tell('ready')\nn = 0\n\
@@ -41,8 +42,7 @@ fn path(place: &Path) -> &str {
 
 #[test]
 fn leaves_it_running_and_tells_what_it_did() {
-    let victim = Victim::python(COUNTER);
-    assert_eq!(victim.line(), "ready");
+    let victim = Victim::ready(COUNTER);
     let place = tempfile::tempdir().expect("a directory");
     let image = place.path().join("a/b");
     let pid = victim.pid().to_string();
@@ -78,8 +78,7 @@ fn leaves_it_running_and_tells_what_it_did() {
 #[test]
 fn ends_it_or_stops_it() {
     use std::os::unix::process::ExitStatusExt;
-    let mut victim = Victim::python(COUNTER);
-    assert_eq!(victim.line(), "ready");
+    let mut victim = Victim::ready(COUNTER);
     let place = tempfile::tempdir().expect("a directory");
     let pid = victim.pid().to_string();
     let output = migckpt(&["dump", &pid, "--to", "-", "--leave-stopped"]);
@@ -99,12 +98,11 @@ fn ends_it_or_stops_it() {
 fn refuses_by_name_and_changes_nothing() {
     let ours = std::net::TcpListener::bind("127.0.0.1:0").expect("listens");
     let at = ours.local_addr().expect("its address");
-    let victim = Victim::python(&format!(
+    let victim = Victim::ready(&format!(
         "import socket\nc = socket.create_connection(('127.0.0.1', {}))\n\
          n = socket.socket(16, socket.SOCK_RAW, 0); tell('ready'); time.sleep(60)\n",
         at.port()
     ));
-    assert_eq!(victim.line(), "ready");
     let place = tempfile::tempdir().expect("a directory");
     let image = place.path().join("image");
     let before = victim.settled();
@@ -127,8 +125,7 @@ fn bad_input_is_a_clear_error() {
     {
         assert_eq!(migckpt(bad).status.code(), Some(2), "{bad:?}");
     }
-    let victim = Victim::python("tell('ready'); time.sleep(60)\n");
-    assert_eq!(victim.line(), "ready");
+    let victim = Victim::ready("tell('ready'); time.sleep(60)\n");
     let pid = victim.pid().to_string();
     failed(&migckpt(&["dump", &pid, "--to", "/dev/null/x"]), 1, "Not a directory");
     assert_eq!(victim.status("TracerPid"), "0");
@@ -145,8 +142,7 @@ fn bad_input_is_a_clear_error() {
 
 #[test]
 fn damaged_images_are_refused() {
-    let victim = Victim::python("tell('ready'); time.sleep(60)\n");
-    assert_eq!(victim.line(), "ready");
+    let victim = Victim::ready("tell('ready'); time.sleep(60)\n");
     let place = tempfile::tempdir().expect("a directory");
     let image = place.path().join("image");
     done(&migckpt(&["dump", &victim.pid().to_string(), "--to", path(&image)]));
@@ -174,19 +170,16 @@ fn stuck(victim: &Victim) -> Child {
         .stderr(Stdio::null())
         .spawn()
         .expect("starts");
-    let deadline = Instant::now() + Duration::from_secs(10);
-    while victim.status("TracerPid") == "0" || !victim.maps().contains("r-xp 00000000 00:00 0 ") {
-        assert!(Instant::now() < deadline, "it is not frozen");
-        std::thread::sleep(Duration::from_millis(10));
-    }
-    std::thread::sleep(Duration::from_millis(300));
+    // The image does not fit into the pipe.
+    let pipe = dump.stdout.as_ref().expect("a pipe").as_fd();
+    until("pages in the pipe", || linux::socket::queued(pipe, false).expect("counted") >= 32 << 10);
+    assert_ne!(victim.status("TracerPid"), "0");
     dump
 }
 
 #[test]
 fn a_signal_ends_the_dump_and_lets_the_process_go() {
-    let victim = Victim::python(COUNTER);
-    assert_eq!(victim.line(), "ready");
+    let victim = Victim::ready(COUNTER);
     let maps = victim.maps();
     let mut dump = stuck(&victim);
     let pid = nix::unistd::Pid::from_raw(dump.id() as i32);
@@ -224,19 +217,14 @@ fn kill_all(dump: &mut Child, victim: &Victim) {
     kill(nix::unistd::Pid::from_raw(tracer), Signal::SIGKILL).expect("kills");
     dump.kill().expect("kills");
     dump.wait().expect("waits");
-    let deadline = Instant::now() + Duration::from_secs(20);
-    while victim.status("TracerPid") != "0" {
-        assert!(Instant::now() < deadline, "its tracer lives");
-        std::thread::sleep(Duration::from_millis(2));
-    }
+    until("the end of its tracer", || victim.status("TracerPid") == "0");
 }
 
 /// A dump consists of two processes. If one of them is killed, the other one lets the process go.
 #[test]
 fn a_dump_that_is_killed_lets_the_process_go() {
     use nix::sys::signal::{Signal, kill};
-    let victim = Victim::python(COUNTER);
-    assert_eq!(victim.line(), "ready");
+    let victim = Victim::ready(COUNTER);
     let maps = victim.maps();
     for (round, is_worker) in [false, true, false, true].into_iter().enumerate() {
         let mut dump = stuck(&victim);
@@ -244,11 +232,7 @@ fn a_dump_that_is_killed_lets_the_process_go() {
         let which = if is_worker { tracer } else { dump.id() as i32 };
         kill(nix::unistd::Pid::from_raw(which), Signal::SIGKILL).expect("kills");
         dump.wait().expect("waits");
-        let deadline = Instant::now() + Duration::from_secs(20);
-        while victim.status("TracerPid") != "0" || victim.maps() != maps {
-            assert!(Instant::now() < deadline, "it is not let go");
-            std::thread::sleep(Duration::from_millis(5));
-        }
+        until("the process to be let go", || victim.status("TracerPid") == "0" && victim.maps() == maps);
         for n in 1..30 {
             assert_eq!(victim.line(), (n + round * 29).to_string());
         }
@@ -257,8 +241,7 @@ fn a_dump_that_is_killed_lets_the_process_go() {
 
 #[test]
 fn a_killed_dump_is_made_good() {
-    let victim = Victim::python(COUNTER);
-    assert_eq!(victim.line(), "ready");
+    let victim = Victim::ready(COUNTER);
     let maps = victim.maps();
     for again in 1..=3 {
         let mut dump = stuck(&victim);

@@ -1,16 +1,16 @@
 //! Reading frozen processes on the live kernel: the image is right, and nothing is left behind in the process.
 
+mod common;
 #[path = "roundtrip/harness.rs"]
 #[allow(dead_code, reason = "the other tests use the rest")]
 mod harness;
-mod victim;
 
 use checkpoint::dump::{DumpError, Run, Waits, for_each_run, read_state};
 use checkpoint::image::{Backing, FileKind, ProcessImage};
 use checkpoint::tracee::Tracee;
+use common::victim::Victim;
 use std::collections::BTreeMap;
 use std::fs;
-use victim::Victim;
 
 fn read(pid: i32) -> ProcessImage {
     let mut tracee = Tracee::freeze(pid).expect("freezes");
@@ -47,7 +47,7 @@ fn read_all(pid: i32) -> (ProcessImage, BTreeMap<u64, Vec<u8>>) {
 
 #[test]
 fn leaves_everything_as_it_was() {
-    let victim = Victim::python(
+    let victim = Victim::ready(
         "import threading\n\
          threading.Thread(target=lambda: [time.sleep(0.001) for _ in iter(int, 1)], daemon=True).start()\n\
          f = open('/proc/self/exe', 'rb'); f.seek(77)\n\
@@ -56,7 +56,6 @@ fn leaves_everything_as_it_was() {
          while True:\n\
          \x20   n += 1; tell(n); time.sleep(0.01)\n",
     );
-    assert_eq!(victim.line(), "ready");
     let before = (victim.maps(), victim.descriptors(), victim.status("SigBlk"), victim.status("SigPnd"));
     for _ in 0..30 {
         let image = read(victim.pid());
@@ -76,7 +75,7 @@ fn leaves_everything_as_it_was() {
 
 #[test]
 fn reads_identity() {
-    let victim = Victim::python(
+    let victim = Victim::ready(
         "import resource, os\n\
          os.umask(0o027); os.chdir('/usr'); os.nice(3)\n\
          resource.setrlimit(resource.RLIMIT_CORE, (4096, 8192))\n\
@@ -85,7 +84,6 @@ fn reads_identity() {
          libc.prctl(29, 70000, 0, 0, 0)\n\
          tell('ready'); time.sleep(60)\n",
     );
-    assert_eq!(victim.line(), "ready");
     let image = read(victim.pid());
     assert_eq!(image.pid, victim.pid());
     assert_eq!((image.fs.cwd.as_slice(), image.fs.umask), (&b"/usr"[..], 0o027));
@@ -106,7 +104,7 @@ fn reads_identity() {
 
 #[test]
 fn reads_signals() {
-    let victim = Victim::python(
+    let victim = Victim::ready(
         "import signal, os, threading\n\
          signal.signal(signal.SIGUSR1, lambda *a: None)\n\
          signal.signal(signal.SIGUSR2, signal.SIG_IGN)\n\
@@ -116,7 +114,6 @@ fn reads_signals() {
          signal.pthread_kill(threading.get_ident(), signal.SIGHUP)\n\
          tell('ready'); time.sleep(60)\n",
     );
-    assert_eq!(victim.line(), "ready");
     for _ in 0..3 {
         let image = read(victim.pid());
         let handler = |signal: usize| image.signals.actions[signal - 1][0];
@@ -137,7 +134,7 @@ fn reads_signals() {
 
 #[test]
 fn reads_timers() {
-    let victim = Victim::python(
+    let victim = Victim::ready(
         "import signal\n\
          signal.signal(signal.SIGALRM, lambda *a: None)\n\
          signal.signal(signal.SIGUSR1, lambda *a: None)\n\
@@ -151,7 +148,6 @@ fn reads_timers() {
          assert libc.timer_settime(timer, 0, spec, None) == 0\n\
          tell('ready'); time.sleep(60)\n",
     );
-    assert_eq!(victim.line(), "ready");
     let image = read(victim.pid());
     let (interval, left) = image.timers.itimers[0];
     assert_eq!(interval, 7_000_000);
@@ -272,8 +268,7 @@ fn guard_pages_are_told_and_not_read() {
 
 #[test]
 fn a_stop_during_the_freeze_is_kept() {
-    let victim = Victim::python("tell('ready'); time.sleep(60)\n");
-    assert_eq!(victim.line(), "ready");
+    let victim = Victim::ready("tell('ready'); time.sleep(60)\n");
     let mut tracee = Tracee::freeze(victim.pid()).expect("freezes");
     let pid = nix::unistd::Pid::from_raw(victim.pid());
     nix::sys::signal::kill(pid, nix::sys::signal::Signal::SIGSTOP).expect("sends");
@@ -340,8 +335,7 @@ time.sleep(1000)
 #[test]
 fn the_kernels_structures_tell_what_threads_tell_themselves() {
     use linux::bpf;
-    let victim = Victim::python(MIXED);
-    assert_eq!(victim.line(), "ready");
+    let victim = Victim::ready(MIXED);
     // All threads are in their calls after this.
     victim.settled();
     bpf::allow(false);

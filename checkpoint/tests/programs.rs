@@ -11,6 +11,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use works::{Attempt, Ended, Moments, Place, Program};
 
+mod common;
 #[path = "roundtrip/harness.rs"]
 #[allow(dead_code, reason = "the other tests use the rest")]
 mod harness;

@@ -9,6 +9,7 @@
 
 use crate::average::{not_seen_after, not_steady_after};
 use crate::decision::Candidate;
+use crate::memory::Memory;
 use crate::sane::{amount, implausible, part};
 use crate::view::LEAST_LEFT_MS;
 use crate::{Cluster, Node, Process, Settings, UnderWay};
@@ -50,30 +51,44 @@ pub(crate) struct Place {
     left_ms: Option<f64>,
     /// CPU time that the longest of them is expected to need still, ms.
     longest_ms: f64,
-    pub mem_total: f64,
-    pub mem_free: f64,
-    /// Memory of the processes that had not arrived when the node measured. Its own figure may lack a part of that memory too.
-    pub mem_coming: f64,
-    /// The fall of free memory that the growth of no process explains, bytes a second.
-    pub mem_falls: f64,
-    /// Memory by which this home's processes are expected to grow here.
-    pub mem_growth: f64,
+    pub memory: Memory,
     pub link: f64,
     /// Time that a guest waits for a call that its home makes, µs.
     call_us: f64,
-    pub guests: u64,
-    pub guest_mem: f64,
+    guests: Guests,
     pub arriving: u64,
     pub leaving: u64,
-    /// The node's figures can be believed. This field and those below are copies: a [`Node`] is large, there are many
-    /// of them, and memory is far away.
+    /// The node's figures can be believed.
     pub reachable: bool,
-    /// The node takes guests, within the limits that follow.
-    open: bool,
+    /// This field and the next are copies: a [`Node`] is large, there are many of them, and memory is far away.
     draining: bool,
     reserved: bool,
-    max_guests: u64,
-    max_guest_mem: f64,
+}
+
+/// A node's guests, and its limits on them.
+#[derive(Debug, Clone)]
+struct Guests {
+    count: u64,
+    bytes: f64,
+    are_allowed: bool,
+    max_count: u64,
+    max_bytes: f64,
+}
+
+impl Guests {
+    fn of(node: &Node) -> Guests {
+        Guests {
+            count: u64::from(node.guests),
+            bytes: node.guest_mem_bytes as f64,
+            are_allowed: !node.blocked,
+            max_count: node.max_guests.map_or(u64::MAX, u64::from),
+            max_bytes: node.max_guest_mem_bytes.map_or(f64::INFINITY, |most| most as f64),
+        }
+    }
+
+    fn admit(&self, bytes: f64) -> bool {
+        self.are_allowed && self.count < self.max_count && self.bytes + bytes <= self.max_bytes
+    }
 }
 
 impl Place {
@@ -97,23 +112,15 @@ impl Place {
             guests_yield: node.guests_yield,
             left_ms: node.work_left_ms.map(amount),
             longest_ms: amount(node.longest_left_ms.unwrap_or(0.0)),
-            mem_total: node.mem_total_bytes.max(1) as f64,
-            mem_free: node.mem_available_bytes.min(node.mem_total_bytes) as f64,
-            mem_coming: 0.0,
-            mem_falls: node.mem_falls_bytes_per_sec as f64,
-            mem_growth: 0.0,
+            memory: Memory::of(node),
             link: node.link_bytes_per_sec.unwrap_or(settings.bytes_per_sec).max(1) as f64,
             call_us: node.call_us.or(node.rtt_us.map(|us| us + CALL_US)).map_or(UNKNOWN_CALL_US, f64::from),
-            guests: u64::from(node.guests),
-            guest_mem: node.guest_mem_bytes as f64,
+            guests: Guests::of(node),
             arriving: 0,
             leaving: 0,
             reachable: reachable(node, settings),
-            open: !node.blocked,
             draining: node.draining,
             reserved: node.reserved,
-            max_guests: node.max_guests.map_or(u64::MAX, u64::from),
-            max_guest_mem: node.max_guest_mem_bytes.map_or(f64::INFINITY, |most| most as f64),
         }
     }
 
@@ -152,7 +159,7 @@ impl Place {
         self.steady = (self.steady + sign * who.demand).max(0.0);
         if guest {
             self.guest_runnable = (self.guest_runnable + sign * who.demand).clamp(0.0, self.runnable);
-            self.guest_mem = (self.guest_mem + sign * who.bytes).max(0.0);
+            self.guests.bytes = (self.guests.bytes + sign * who.bytes).max(0.0);
         }
         if let Some(left) = &mut self.left_ms {
             *left = (*left + sign * who.left_ms).max(0.0);
@@ -165,7 +172,7 @@ impl Place {
                 false => self.longest_ms.min(*left),
             };
         }
-        self.mem_free = (self.mem_free - sign * who.bytes).min(self.mem_total);
+        self.memory.take(sign * who.bytes);
     }
 }
 
@@ -301,10 +308,10 @@ impl<'a> Places<'a> {
             place.steady = (place.steady + sign * demand * (steady - fast)).max(0.0);
         }
         if guest && told > 0.0 && (sign > 0.0 || secs.is_some()) {
-            place.guests = place.guests.saturating_add_signed(sign as i64);
+            place.guests.count = place.guests.count.saturating_add_signed(sign as i64);
         }
         if sign > 0.0 {
-            place.mem_coming += who.bytes;
+            place.memory.expect_arrival(who.bytes);
         }
         let under_way = u64::from(secs.is_none());
         if sign > 0.0 { place.arriving += under_way } else { place.leaving += under_way }
@@ -366,7 +373,7 @@ impl<'a> Places<'a> {
         let there = self.get(to);
         there.count(&who, home != Some(to), 1.0);
         there.arriving += 1;
-        there.guests += 1;
+        there.guests.count += 1;
         for node in [process.node, to] {
             self.rank(node);
         }
@@ -397,12 +404,11 @@ impl<'a> Places<'a> {
         let (ln_base, even_ms, haste) = (self.ln_base, self.even_ms, self.settings.haste);
         let place = self.get(node);
         let (mut others, cpus) = place.share(guest);
-        let (mut left, mut longest, mut free) = (place.left_ms, place.longest_ms, place.mem_free);
+        let (mut left, mut longest) = (place.left_ms, place.longest_ms);
         if counted {
             others = (others - who.demand).max(0.0);
             left = left.map(|left| (left - who.left_ms).max(0.0));
             longest = longest.min(left.unwrap_or(0.0));
-            free += who.bytes;
         }
         let per_thread = who.left_ms / who.demand.max(1.0);
         // A shorter process delays this one only for as long as it runs. Without figures, the others count as long as
@@ -433,7 +439,7 @@ impl<'a> Places<'a> {
             let with = until(left + who.left_ms, longest.max(per_thread), others + who.demand) * waits;
             (with - even_ms).max(0.0) - (until(left, longest, others) - even_ms).max(0.0)
         });
-        let used = 1.0 - (free - who.bytes) / place.mem_total;
+        let used = place.memory.used_with(who.bytes, counted);
         let liked = if process.wish == Some(node) { LIKED } else { 1.0 };
         let dear = liked * (1.0 + (ln_base * (used - 1.0).clamp(-1.0, 1.0)).exp());
         Candidate {
@@ -578,8 +584,11 @@ impl<'a> Places<'a> {
     pub fn fits(&mut self, process: &Process, who: &Load, index: usize) -> bool {
         let (settings, cluster) = (self.settings, self.cluster);
         let at_home = process.home.or(cluster.home) == Some(index);
-        let growth =
-            if self.heeds_growth { self.lasting_growth(process) + self.get(index).growth() } else { 0.0 };
+        let growth = if self.heeds_growth {
+            self.lasting_growth(process) + self.get(index).memory.growth()
+        } else {
+            0.0
+        };
         let place = self.get(index);
         let named = process.allowed.contains(&index) || process.allowed.is_empty() && !place.reserved;
         if index == process.node
@@ -594,11 +603,9 @@ impl<'a> Places<'a> {
         if !process.classes.is_empty() && !process.classes.iter().any(has) {
             return false;
         }
-        let room = place.mem_free - who.bytes - growth > place.mem_total * settings.reserve_pct / 100.0;
-        let as_guest = place.open
-            && place.guests < place.max_guests
-            && place.guest_mem + who.bytes <= place.max_guest_mem;
-        room && (at_home || as_guest) && place.arriving < settings.max_arrivals
+        place.memory.has_room(who.bytes, growth, settings)
+            && (at_home || place.guests.admit(who.bytes))
+            && place.arriving < settings.max_arrivals
     }
 }
 

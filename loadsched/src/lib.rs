@@ -12,9 +12,9 @@
 //! | [`family`] | which processes of a job move together |
 //! | [`gossip`] | how nodes hear of each other's load |
 //! | [`Habits`] | the CPU time that a command needs, if its last runs agree |
-//! | [`Hopes`] | whether moves help a process |
+//! | [`MoveOutcomes`] | whether moves help a process |
 //! | [`Returns`] | how long a process can do without its home |
-//! | [`Gate`] | only one home at a time changes the load of a node |
+//! | [`Arbiter`] | only one home at a time changes the load of a node |
 //!
 //! `docs/internals/balancer.md` has the model and the rules. [`decide`] does not learn, and looks only at its input.
 
@@ -22,6 +22,7 @@
 #![warn(missing_docs)]
 
 mod apart;
+mod arbiter;
 mod average;
 mod away;
 mod cost;
@@ -29,9 +30,9 @@ mod decide;
 mod decision;
 pub mod evict;
 pub mod family;
-mod gate;
 pub mod gossip;
 mod makespan;
+mod memory;
 mod move_cost;
 mod move_outcomes;
 mod pass;
@@ -46,12 +47,12 @@ mod turns;
 mod usher;
 mod view;
 
+pub use arbiter::Arbiter;
 pub use average::{Average, not_seen_after};
 pub use away::waits_for;
 pub use decide::decide;
 pub use decision::{Action, Candidate, Decision, Numbers, Placement, Reason};
-pub use gate::Gate;
-pub use move_outcomes::Hopes;
+pub use move_outcomes::MoveOutcomes;
 pub use place::place;
 pub use replay::{Difference, Replay, replay};
 pub use returns::Returns;

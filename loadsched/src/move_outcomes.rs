@@ -25,10 +25,10 @@ const MAX_LONGER: u32 = 6;
 
 /// The outcomes of the balancer's moves, by the process' PID at home.
 #[derive(Debug, Default)]
-pub struct Hopes(HashMap<i32, Hope>);
+pub struct MoveOutcomes(HashMap<i32, Outcome>);
 
 #[derive(Debug, Clone, Copy, Default)]
-struct Hope {
+struct Outcome {
     /// The least share of a standard CPU for which the last move was worth it.
     wanted: Option<f64>,
     disappointed: u32,
@@ -45,79 +45,79 @@ struct Hope {
     remember_ms: u64,
 }
 
-impl Hopes {
+impl MoveOutcomes {
     /// Records a move of a process that got `rate` of a standard CPU, and is promised `gain` times that. If `gain` is
     /// not above 1, the process moved for other reasons.
     pub fn moved(&mut self, pid: i32, rate: f64, gain: f64) {
         // Half of the way to the promised rate is enough, and so is a factor of `CLEARLY`: other processes of this home
         // may have followed.
         let wanted = (gain > 1.0).then(|| rate * gain.sqrt().min(CLEARLY));
-        let hope = self.0.entry(pid).or_default();
-        (hope.wanted, hope.disappointed) = (wanted, 0);
+        let outcome = self.0.entry(pid).or_default();
+        (outcome.wanted, outcome.disappointed) = (wanted, 0);
     }
 
     /// Takes in the share of a standard CPU that a process gets. The process must have settled, and want to run all the
     /// time.
     pub fn looked(&mut self, pid: i32, rate: f64) {
-        let Some(hope) = self.0.get_mut(&pid) else { return };
-        let Some(wanted) = hope.wanted else { return };
+        let Some(outcome) = self.0.get_mut(&pid) else { return };
+        let Some(wanted) = outcome.wanted else { return };
         if rate >= wanted {
-            (hope.wanted, hope.in_vain) = (None, hope.in_vain.saturating_sub(1));
+            (outcome.wanted, outcome.in_vain) = (None, outcome.in_vain.saturating_sub(1));
             return;
         }
-        hope.disappointed += 1;
-        if hope.disappointed >= LOOKS {
-            (hope.wanted, hope.in_vain) = (None, hope.in_vain + 1);
+        outcome.disappointed += 1;
+        if outcome.disappointed >= LOOKS {
+            (outcome.wanted, outcome.in_vain) = (None, outcome.in_vain + 1);
         }
     }
 
     /// Records that a process has left its home, where it had `rate` of a standard CPU.
     pub fn left_home(&mut self, pid: i32, rate: f64) {
-        let hope = self.0.entry(pid).or_default();
-        (hope.at_home, hope.lost) = (Some(rate), 0);
+        let outcome = self.0.entry(pid).or_default();
+        (outcome.at_home, outcome.lost) = (Some(rate), 0);
     }
 
     /// Takes in the share that a process gets away from home, where it waits for its home again and again.
     pub fn looked_away(&mut self, pid: i32, rate: f64) {
-        let Some(hope) = self.0.get_mut(&pid) else { return };
-        let Some(at_home) = hope.at_home else { return };
+        let Some(outcome) = self.0.get_mut(&pid) else { return };
+        let Some(at_home) = outcome.at_home else { return };
         if rate >= at_home * LOST {
-            (hope.lost, hope.away) = (0, None);
+            (outcome.lost, outcome.away) = (0, None);
             return;
         }
-        hope.lost += 1;
-        if hope.lost >= LOOKS {
-            hope.away = Some(rate);
-            hope.remember_ms = hope.remember_ms.max(REMEMBER_MS);
+        outcome.lost += 1;
+        if outcome.lost >= LOOKS {
+            outcome.away = Some(rate);
+            outcome.remember_ms = outcome.remember_ms.max(REMEMBER_MS);
         }
     }
 
     /// Records that a process goes home because it gets only `rate` where it is.
     pub fn gave_up(&mut self, pid: i32, rate: f64) {
-        let hope = self.0.entry(pid).or_default();
-        hope.away = Some(rate);
-        hope.remember_ms = REMEMBER_MS * LONGER.pow(hope.gave_up.min(MAX_LONGER));
-        hope.gave_up += 1;
+        let outcome = self.0.entry(pid).or_default();
+        outcome.away = Some(rate);
+        outcome.remember_ms = REMEMBER_MS * LONGER.pow(outcome.gave_up.min(MAX_LONGER));
+        outcome.gave_up += 1;
     }
 
     /// Lets so many ms pass, after which a loss may be forgotten.
     pub fn forgive(&mut self, ms: u64) {
-        for hope in self.0.values_mut().filter(|hope| hope.remember_ms > 0) {
-            hope.remember_ms = hope.remember_ms.saturating_sub(ms);
-            if hope.remember_ms == 0 {
-                hope.away = None;
+        for outcome in self.0.values_mut().filter(|outcome| outcome.remember_ms > 0) {
+            outcome.remember_ms = outcome.remember_ms.saturating_sub(ms);
+            if outcome.remember_ms == 0 {
+                outcome.away = None;
             }
         }
     }
 
     /// The share that the process had away from home, if it has lost by leaving.
     pub fn away_rate(&self, pid: i32) -> Option<f64> {
-        self.0.get(&pid).and_then(|hope| hope.away)
+        self.0.get(&pid).and_then(|outcome| outcome.away)
     }
 
     /// Least time that the process stays after its last move, ms.
     pub fn stay_ms(&self, pid: i32) -> u64 {
-        let in_vain = self.0.get(&pid).map_or(0, |hope| hope.in_vain);
+        let in_vain = self.0.get(&pid).map_or(0, |outcome| outcome.in_vain);
         in_vain.checked_sub(1).map_or(0, |more| STAY_MS << more.min(MAX_DOUBLINGS))
     }
 
@@ -133,34 +133,34 @@ mod tests {
 
     #[test]
     fn who_has_moved_for_nothing_stays_longer_each_time() {
-        let mut hopes = Hopes::default();
+        let mut outcomes = MoveOutcomes::default();
         let mut stays = |gets: &[f64], gain| {
-            hopes.moved(7, 0.5, gain);
-            gets.iter().for_each(|rate| hopes.looked(7, *rate));
-            hopes.stay_ms(7)
+            outcomes.moved(7, 0.5, gain);
+            gets.iter().for_each(|rate| outcomes.looked(7, *rate));
+            outcomes.stay_ms(7)
         };
         assert_eq!(stays(&[0.5, 0.9], 2.0), 0, "one look says little");
         assert_eq!(stays(&[0.5, 0.6, 0.5], 2.0), STAY_MS);
         assert_eq!(stays(&[0.5, 0.5], 2.0), 2 * STAY_MS);
         assert_eq!(stays(&[0.1, 0.1], 0.0), 2 * STAY_MS, "nothing was promised");
         assert_eq!(stays(&[0.8], 2.0), STAY_MS, "that one was worth it");
-        hopes.left_home(7, 0.4);
-        hopes.looked_away(7, 0.1);
-        assert_eq!(hopes.away_rate(7), None, "one look says little");
-        hopes.looked_away(7, 0.1);
-        hopes.moved(7, 0.1, 0.0);
-        assert_eq!(hopes.away_rate(7), Some(0.1), "that is not forgotten at home");
-        hopes.left_home(7, 0.05);
-        hopes.looked_away(7, 0.1);
-        assert_eq!(hopes.away_rate(7), None, "home was worse this time");
+        outcomes.left_home(7, 0.4);
+        outcomes.looked_away(7, 0.1);
+        assert_eq!(outcomes.away_rate(7), None, "one look says little");
+        outcomes.looked_away(7, 0.1);
+        outcomes.moved(7, 0.1, 0.0);
+        assert_eq!(outcomes.away_rate(7), Some(0.1), "that is not forgotten at home");
+        outcomes.left_home(7, 0.05);
+        outcomes.looked_away(7, 0.1);
+        assert_eq!(outcomes.away_rate(7), None, "home was worse this time");
         for minutes in [1, 4, 16] {
-            hopes.gave_up(7, 0.1);
-            hopes.forgive(minutes * 60_000 - 1);
-            assert_eq!(hopes.away_rate(7), Some(0.1), "{minutes} minutes are not over");
-            hopes.forgive(1);
-            assert_eq!(hopes.away_rate(7), None);
+            outcomes.gave_up(7, 0.1);
+            outcomes.forgive(minutes * 60_000 - 1);
+            assert_eq!(outcomes.away_rate(7), Some(0.1), "{minutes} minutes are not over");
+            outcomes.forgive(1);
+            assert_eq!(outcomes.away_rate(7), None);
         }
-        hopes.keep(|pid| pid != 7);
-        assert_eq!(hopes.stay_ms(7), 0);
+        outcomes.keep(|pid| pid != 7);
+        assert_eq!(outcomes.stay_ms(7), 0);
     }
 }

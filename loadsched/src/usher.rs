@@ -1,12 +1,11 @@
 //! Memory ushering: processes leave a node that is short of memory before the kernel kills one.
 
-use crate::cost::{Load, Place, Places};
+use crate::cost::{Load, Places};
 use crate::decision::{Action, Candidate, Decision, Numbers, Reason};
+use crate::memory::AHEAD_SECS;
 use crate::sane::amount;
 use crate::{Cluster, Process, Settings};
 
-/// Falling memory is projected so far ahead, s, because a move takes its time.
-const AHEAD_SECS: f64 = 5.0;
 /// The growth of a process is projected further, by so many times its transfer: it grows meanwhile, and others may be first.
 const TRANSFERS: f64 = 2.0;
 /// A process goes to a node that will be short too only if that one lacks less, by this part of the process' memory.
@@ -15,8 +14,6 @@ const LESS_SHORT: f64 = 0.25;
 const HELPS: f64 = 1.0 / 16.0;
 /// Swap space counts as full if more than this part of it is used.
 const SWAPPED: f64 = 0.8;
-/// Full swap space is a sign of shortage only if less free memory than so many times the reserve is left.
-const NEAR: f64 = 4.0;
 /// If processes wait for memory for longer than this part of the time, the node has too little, whatever is said to be
 /// free, per cent.
 const STALLED_PCT: f64 = 20.0;
@@ -97,10 +94,12 @@ fn refuge(
     deficit: f64,
 ) -> Option<(Candidate, Reason)> {
     let who = Load::of(process);
-    let of_late = (process.grows_bytes_per_sec as f64).min(places.get(process.node).mem_falls) * AHEAD_SECS;
+    let of_late =
+        (process.grows_bytes_per_sec as f64).min(places.get(process.node).memory.falls()) * AHEAD_SECS;
     let needs = who.bytes + places.lasting_growth(process).max(of_late);
     let candidates = places.compare(process, &who);
-    let mut lacks = |node| (places.deficit(settings, node) + places.get(node).mem_coming + needs).max(0.0);
+    let mut lacks =
+        |node| (places.deficit(settings, node) + places.get(node).memory.coming() + needs).max(0.0);
     let judged = candidates.iter().map(|one| (lacks(one.node), *one));
     let (lacks, best) =
         judged.min_by(|a, b| a.0.total_cmp(&b.0).then(a.1.cost_ms.total_cmp(&b.1.cost_ms)))?;
@@ -108,13 +107,6 @@ fn refuge(
     match candidates.iter().find(|one| Some(one.node) == home) {
         Some(home) if lacks > 0.0 && process.is_divisible => Some((*home, Reason::PartsForMemory)),
         _ => (lacks <= (deficit - who.bytes * LESS_SHORT).max(0.0)).then_some((best, Reason::Memory)),
-    }
-}
-
-impl Place {
-    /// Memory that the node's processes are expected to take before a move could help, bytes.
-    pub fn growth(&self) -> f64 {
-        self.mem_falls * AHEAD_SECS + self.mem_growth
     }
 }
 
@@ -133,9 +125,7 @@ impl Places<'_> {
     fn expect_growth(&mut self, process: &Process) {
         let growth = self.lasting_growth(process);
         if growth > 0.0 {
-            let place = self.get(process.node);
-            place.mem_growth += growth;
-            place.mem_falls = (place.mem_falls - process.grows_bytes_per_sec as f64).max(0.0);
+            self.get(process.node).memory.expect_growth(growth, process.grows_bytes_per_sec as f64);
         }
     }
 
@@ -150,10 +140,9 @@ impl Places<'_> {
         let swapped = seen.swap_used_bytes as f64 > seen.swap_total_bytes.max(1) as f64 * SWAPPED;
 
         let place = self.get(node);
-        let wanted = place.mem_total * settings.reserve_pct / 100.0;
-        let lacks = wanted + place.growth() - place.mem_free - place.mem_coming;
+        let (wanted, lacks) = (place.memory.reserve(settings), place.memory.lacks(settings));
         // Swap space stays in use long after it was needed, so it counts only while little memory is free.
-        let tight = stalled || swapped && place.mem_free < wanted * NEAR;
+        let tight = stalled || swapped && place.memory.is_low(settings);
         if tight && place.leaving == 0 { lacks.max(wanted) } else { lacks }
     }
 }

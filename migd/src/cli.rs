@@ -35,8 +35,8 @@ enum Role {
     #[command(hide = true, subcommand)]
     Shepherd(Shepherd),
     /// Checkpoints in a shared place; started by mosrun, mosctl and the daemon
-    #[command(hide = true, subcommand)]
-    Shelf(shelves::Verb),
+    #[command(hide = true, subcommand, name = "shelf")]
+    Store(remote_store::Verb),
     /// Processes of the batch queue
     #[command(hide = true, subcommand)]
     Queue(Queue),
@@ -74,12 +74,12 @@ enum Shepherd {
 /// Entry point of `migd`.
 pub fn main() -> ExitCode {
     let cli = Cli::parse();
-    if let Some(Role::Shelf(verb)) = cli.command {
+    if let Some(Role::Store(verb)) = cli.command {
         // This process may start a job, which is not to have the daemon's priority.
-        if matches!(verb, shelves::Verb::Inherit) {
-            migration::priority::step_back();
+        if matches!(verb, remote_store::Verb::TakeOver) {
+            machine::priority::step_back();
         }
-        return shelves::main(verb);
+        return remote_store::main(verb);
     }
     if let Some(Role::Queue(Queue::Gate { command })) = &cli.command {
         return queue::launcher::gate(command);
@@ -88,13 +88,13 @@ pub fn main() -> ExitCode {
     let log = tracing_subscriber::fmt::layer().with_writer(std::io::stderr).with_ansi(false);
     let wanted = wanted.unwrap_or_else(|| Targets::new().with_default(tracing::Level::INFO));
     tracing_subscriber::registry().with(log).with(wanted).init();
-    migration::priority::raise();
+    machine::priority::raise();
     // A login has 1,024 descriptors, and a job may have more than that.
     linux::rlimit::raise_files();
     let is_daemon = cli.command.is_none();
     let result = match cli.command {
         Some(Role::Queue(Queue::Launcher(args))) => launcher(args),
-        None | Some(Role::Shelf(_) | Role::Queue(Queue::Gate { .. })) => {
+        None | Some(Role::Store(_) | Role::Queue(Queue::Gate { .. })) => {
             crate::daemon::main(cli.settings, cli.config)
         }
         Some(Role::Shepherd(Shepherd::ForkServer(_))) => ready().and_then(|()| fork_server::main()),
@@ -146,14 +146,14 @@ fn launcher(arguments: queue::launcher::Arguments) -> anyhow::Result<()> {
 }
 
 fn take_name() -> anyhow::Result<()> {
-    Ok(nix::sys::prctl::set_name(crate::daemon::SHEPHERD)?)
+    Ok(nix::sys::prctl::set_name(crate::node::processes::SHEPHERD)?)
 }
 
 /// A shepherd gets a session of its own, because signals to the daemon's process group, such as a terminal's, are not
 /// meant for it. It also keeps freed memory: unlike the daemon, it handles megabytes.
 fn ready() -> anyhow::Result<()> {
     nix::unistd::setsid()?;
-    migration::priority::raise();
+    machine::priority::raise();
     take_name()?;
     linux::heap::keep_freed();
     Ok(())

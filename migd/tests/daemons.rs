@@ -18,6 +18,7 @@ use std::io::{Read, Write};
 use std::net::{TcpListener, TcpStream};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
+use std::sync::atomic::{AtomicU16, Ordering};
 use std::time::{Duration, Instant};
 
 struct Node {
@@ -33,8 +34,12 @@ impl Drop for Node {
     }
 }
 
+/// A port that no other test gets, and that lies below those which the kernel gives to clients.
 fn free_port() -> u16 {
-    TcpListener::bind("127.0.0.1:0").and_then(|l| l.local_addr()).expect("a port").port()
+    static TAKEN: AtomicU16 = AtomicU16::new(0);
+    let first = 10_000 + (std::process::id() % 100) as u16 * 200;
+    let mut ports = std::iter::repeat_with(|| first + TAKEN.fetch_add(1, Ordering::Relaxed));
+    ports.find(|&port| TcpListener::bind(("127.0.0.1", port)).is_ok()).expect("a port")
 }
 
 impl Node {
@@ -67,7 +72,7 @@ impl Node {
     }
 
     fn client(&self) -> Client {
-        let deadline = Instant::now() + Duration::from_secs(10);
+        let deadline = Instant::now() + Duration::from_secs(60);
         loop {
             match Client::connect(Some(&self.folder.join("sock"))) {
                 Ok(client) => return client,
@@ -161,11 +166,7 @@ fn three_nodes_meet_lose_one_and_meet_again() {
         node.wait_for("up", &["n1", "n2", "n3"], soon);
     }
     // The nodes tell their load as well.
-    let deadline = Instant::now() + soon;
-    while one.snapshot().nodes.iter().any(|node| node.cpus == 0.0) {
-        assert!(Instant::now() < deadline, "no load: {:?}", one.snapshot().nodes);
-        std::thread::sleep(Duration::from_millis(100));
-    }
+    await_some("each load", || one.snapshot().nodes.iter().all(|node| node.cpus > 0.0).then_some(()));
     assert_eq!(one.snapshot().nodes.iter().map(|node| node.number).collect::<Vec<_>>(), [1, 2, 3]);
 
     // One node is killed. The others see that, and a move to it is refused by its name.
@@ -256,12 +257,8 @@ fn jobs_are_known_and_survive_the_daemon() {
     let mut sleeper = Command::new("sleep").arg("60").spawn().expect("sleeps");
     let own = std::process::id() as i32;
     let child = sleeper.id() as i32;
-    let deadline = Instant::now() + Duration::from_secs(10);
     let known = |node: &Node, pid: i32| node.snapshot().processes.into_iter().find(|p| p.pid == pid);
-    while known(&node, child).is_none() {
-        assert!(Instant::now() < deadline, "{:?}", node.snapshot().processes);
-        std::thread::sleep(Duration::from_millis(100));
-    }
+    await_some("the child", || known(&node, child));
     let process = known(&node, own).expect("we are a job");
     assert_eq!((process.job.as_str(), process.home.as_str(), process.node.as_str()), ("nap", "n1", "n1"));
     assert!(process.locked);
@@ -289,18 +286,14 @@ fn jobs_are_known_and_survive_the_daemon() {
     assert!(checks.len() > 8 && checks.iter().any(|check| check.name == "cluster key"));
 
     // After a crash, the jobs are known again, and the process is the same.
-    std::thread::sleep(Duration::from_millis(1500));
+    await_some("the note of the child", || node.saved_job_with(&format!("\"pid\": {child},")));
     drop(node);
     let node = Node::start(folder.path(), "n1", port, &key, None);
     let process = known(&node, child).expect("known again");
     assert_eq!(process.job, "nap");
     sleeper.kill().expect("killed");
     sleeper.wait().expect("gone");
-    let deadline = Instant::now() + Duration::from_secs(10);
-    while known(&node, child).is_some() {
-        assert!(Instant::now() < deadline);
-        std::thread::sleep(Duration::from_millis(100));
-    }
+    await_some("its end", || known(&node, child).is_none().then_some(()));
 }
 
 #[test]

@@ -4,44 +4,47 @@
 use checkpoint::tracee::Tracee;
 use linux::proc::status::Status;
 use linux::seccomp::{self, Answer};
-use migration::messages::session::{IdentityQuestion, Reply};
-use migration::sandbox::Kin;
-use migration::syscalls::{self, Supervisor, SupervisorHooks};
+use migration::resources::HostResources;
+use migration::resources::processes::{IdentityQuestion, Question};
+use migration::syscalls::hooks::SupervisorHooks;
+use migration::syscalls::{self, Supervisor};
 use std::io::{self, BufRead, BufReader, Write};
 use std::os::fd::{AsFd, OwnedFd};
 use std::process::{Child, ChildStdin, Command, Stdio};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::{Receiver, Sender, channel};
-use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
+use wire::parcel::Parcel;
+use wire::sandbox::ProcessIds;
+use wire::session::Reply;
 
 const PARENT: i64 = 777;
 
 /// Home, which answers with numbers that cannot be right on this machine.
 struct Home {
-    retreats: Mutex<Sender<String>>,
+    retreats: Sender<String>,
     deaf: AtomicBool,
 }
 
 impl SupervisorHooks for Home {
-    fn identity(&self, question: IdentityQuestion) -> io::Result<i64> {
+    fn round_trip(&self, question: Parcel) -> io::Result<Reply> {
+        let Some(Question::Identity(question)) = question.open() else {
+            return Err(io::ErrorKind::Unsupported.into());
+        };
         if self.deaf.load(Ordering::SeqCst) {
             return Err(io::ErrorKind::TimedOut.into());
         }
-        Ok(match question {
+        Ok(Reply::number(match question {
             IdentityQuestion::ParentPid => PARENT,
             IdentityQuestion::ProcessGroup(0) => 778,
             IdentityQuestion::ProcessGroup(_) => -i64::from(libc::ESRCH),
             IdentityQuestion::Session(_) => 779,
-        })
-    }
-
-    fn terminal(&self, _: i32, _: u64, _: u64, _: u64, _: &[u8]) -> io::Result<Reply> {
-        panic!("nothing here is a file of home's")
+        }))
     }
 
     fn retreat(&self, reason: String) {
-        let _ = self.retreats.lock().expect("no panic holds it").send(reason);
+        let _ = self.retreats.send(reason);
     }
 }
 
@@ -91,16 +94,18 @@ impl Victim {
         let mut tracee = Tracee::freeze(self.pid()).expect("freezes");
         tracee.install_stub(&[]).expect("a stub");
         // The process' parent, group and session here are not those at home, so home is asked for them.
-        let home = Kin { pid: self.pid(), ..Kin::default() };
-        let listener = syscalls::install(&mut tracee, &home, &Default::default()).expect("a filter");
+        let home = ProcessIds { pid: self.pid(), ..ProcessIds::default() };
+        let listener = syscalls::install::install(&mut tracee, &home, &Default::default()).expect("a filter");
         tracee.thaw().expect("thaws");
         listener
     }
 
     fn supervise(&self) -> (Supervisor, Arc<Home>, Receiver<String>) {
         let (sender, retreats) = channel();
-        let home = Arc::new(Home { retreats: Mutex::new(sender), deaf: AtomicBool::new(false) });
-        let supervisor = Supervisor::start(self.filter(), self.pid(), home.clone()).expect("starts");
+        let home = Arc::new(Home { retreats: sender, deaf: AtomicBool::new(false) });
+        let supervisor =
+            Supervisor::start(self.filter(), self.pid(), home.clone(), HostResources::default().handlers())
+                .expect("starts");
         (supervisor, home, retreats)
     }
 }

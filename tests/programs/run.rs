@@ -37,25 +37,25 @@ impl Program {
 
 /// The source files of the works.
 const SOURCES: &[(&str, &str)] = &[
-    ("Work.java", include_str!("Work.java")),
-    ("counter.py", include_str!("counter.py")),
-    ("mapped.py", include_str!("mapped.py")),
-    ("forks.pl", include_str!("forks.pl")),
-    ("goroutines.go", include_str!("goroutines.go")),
-    ("jobs.py", include_str!("jobs.py")),
-    ("matrix.py", include_str!("matrix.py")),
-    ("postgres.sh", include_str!("postgres.sh")),
-    ("processes.py", include_str!("processes.py")),
-    ("redis.sh", include_str!("redis.sh")),
-    ("threads.py", include_str!("threads.py")),
-    ("threads.rs", include_str!("threads.rs")),
-    ("tmux.sh", include_str!("tmux.sh")),
-    ("web.py", include_str!("web.py")),
-    ("work.lua", include_str!("work.lua")),
-    ("work.pl", include_str!("work.pl")),
-    ("work.sql", include_str!("work.sql")),
-    ("work.tcl", include_str!("work.tcl")),
-    ("workers.js", include_str!("workers.js")),
+    ("Work.java", include_str!("works/Work.java")),
+    ("counter.py", include_str!("works/counter.py")),
+    ("mapped.py", include_str!("works/mapped.py")),
+    ("forks.pl", include_str!("works/forks.pl")),
+    ("goroutines.go", include_str!("works/goroutines.go")),
+    ("jobs.py", include_str!("works/jobs.py")),
+    ("matrix.py", include_str!("works/matrix.py")),
+    ("postgres.sh", include_str!("works/postgres.sh")),
+    ("processes.py", include_str!("works/processes.py")),
+    ("redis.sh", include_str!("works/redis.sh")),
+    ("threads.py", include_str!("works/threads.py")),
+    ("threads.rs", include_str!("works/threads.rs")),
+    ("tmux.sh", include_str!("works/tmux.sh")),
+    ("web.py", include_str!("works/web.py")),
+    ("work.lua", include_str!("works/work.lua")),
+    ("work.pl", include_str!("works/work.pl")),
+    ("work.sql", include_str!("works/work.sql")),
+    ("work.tcl", include_str!("works/work.tcl")),
+    ("workers.js", include_str!("works/workers.js")),
 ];
 
 /// Some mebibytes of lines that are the same every time, and neither random nor constant.
@@ -172,7 +172,7 @@ fn provide(program: &Program, place: &mut dyn Place) -> Result<(), String> {
 /// Runs a program unmoved, then moved, and compares the results. The error names what is missing here.
 pub fn run(program: &Program, place: &mut dyn Place) -> Result<(), String> {
     // The default is short, as many other tests run too. PROGRAMS_MOVES=10 or 200 is for long runs.
-    let (wanted, seed) = (number("PROGRAMS_MOVES", 3), number("PROGRAMS_SEED", 1));
+    let (wanted, seed) = (number("PROGRAMS_MOVES", 2), number("PROGRAMS_SEED", 1));
     for (file, contents) in SOURCES {
         std::fs::write(place.folder().join(file), contents).expect("written");
     }

@@ -3,6 +3,7 @@
 use crate::build::program;
 use nix::fcntl::{FcntlArg, OFlag, fcntl};
 use serde_json::Value;
+use std::fs;
 use std::io::Read;
 use std::os::unix::process::CommandExt;
 use std::path::PathBuf;
@@ -12,11 +13,8 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::{Duration, Instant};
 
 /// Limit of every wait in a test, for busy machines. `SYSTEST_PATIENCE` sets other seconds, for the hunt of a rare hang.
-pub static PATIENCE: LazyLock<Duration> = LazyLock::new(|| {
-    Duration::from_secs(
-        std::env::var("SYSTEST_PATIENCE").ok().and_then(|text| text.parse().ok()).unwrap_or(180),
-    )
-});
+pub static PATIENCE: LazyLock<Duration> =
+    LazyLock::new(|| Duration::from_secs(crate::setting("SYSTEST_PATIENCE", 180)));
 /// Limit of a command. No command here takes half of it. Without the limit, one hang would stop all tests.
 const COMMAND_LIMIT: Duration = Duration::from_secs(600);
 
@@ -230,7 +228,34 @@ impl Lab {
     /// Writes a file in node 1's `/srv`.
     #[track_caller]
     pub fn put(&self, name: &str, contents: impl AsRef<[u8]>) {
-        std::fs::write(self.srv("node1", name), contents).expect("written");
+        fs::write(self.srv("node1", name), contents).expect("written");
+    }
+
+    /// Waits until a file is in node 1's `/srv`.
+    #[track_caller]
+    pub fn await_file(&self, name: &str) {
+        wait_for(name, || self.srv("node1", name).exists().then_some(()));
+    }
+
+    /// Waits until a file in node 1's `/srv` contains these words.
+    #[track_caller]
+    pub fn await_text(&self, name: &str, words: &str) {
+        wait_for(words, || fs::read_to_string(self.srv("node1", name)).ok()?.contains(words).then_some(()));
+    }
+
+    /// Runs a script in a node again and again until it succeeds, and returns its output.
+    #[track_caller]
+    pub fn until(&self, node: &str, script: &str) -> String {
+        wait_for(script, || Some(self.sh(node, script)).filter(|ran| ran.status == 0)).stdout
+    }
+
+    /// Waits until no process of these nodes has these words in its command line.
+    #[track_caller]
+    pub fn await_gone(&self, nodes: &[&str], words: &str) {
+        let has_one = |node: &&str| self.sh(node, "ps -eo args").stdout.contains(words);
+        wait_for(&format!("the end of `{words}` on {nodes:?}"), || {
+            (!nodes.iter().any(has_one)).then_some(())
+        });
     }
 
     /// The processes that a node's daemon knows.
@@ -277,13 +302,44 @@ impl Lab {
         self.sh("node1", &format!("migrate {how} job:{job} {to}")).ok()
     }
 
-    /// Moves a job by hand, and returns the number of memory bytes that were sent.
-    pub fn migrate_bytes(&self, job: &str, to: &str) -> u64 {
-        let said = self.sh("node1", &format!("migrate --json job:{job} {to}")).ok();
-        let said: Value = serde_json::from_str(&said).expect("JSON");
-        let bytes = said.get(0).unwrap_or(&said)["bytes"].as_u64();
-        bytes.unwrap_or_else(|| panic!("no bytes in {said}"))
+    /// Moves a job by hand, and returns the report.
+    #[track_caller]
+    pub fn migrate_report(&self, job: &str, to: &str) -> Value {
+        report(&self.sh("node1", &format!("migrate --json job:{job} {to}")).ok())
     }
+
+    /// Moves a job by hand, and returns the number of memory bytes that were sent.
+    #[track_caller]
+    pub fn migrate_bytes(&self, job: &str, to: &str) -> u64 {
+        self.migrate_report(job, to)["bytes"].as_u64().expect("a number of bytes")
+    }
+
+    /// Begins a move by hand, and returns when so many MiB have crossed node 1's link. The move must take longer.
+    #[track_caller]
+    pub fn begin_move(&self, job: &str, to: &str, mib: u64) -> Running {
+        let devices = format!("/proc/{}/net/dev", self.init("node1"));
+        let crossed = || -> u64 {
+            let all = fs::read_to_string(&devices).expect("node 1 runs");
+            let links =
+                all.lines().filter_map(|line| line.split_once(':')).filter(|(name, _)| name.trim() != "lo");
+            // The first of each eight columns has the bytes, received and sent.
+            links
+                .flat_map(|(_, counts)| counts.split_whitespace().step_by(8))
+                .flat_map(str::parse::<u64>)
+                .sum()
+        };
+        let enough = crossed() + (mib << 20);
+        let mut moving = self.start("node1", &format!("migrate job:{job} {to}"));
+        wait_for("the middle of the move", || (crossed() >= enough || !moving.runs()).then_some(()));
+        assert!(moving.runs(), "the move has ended before its middle: {:?}", moving.end());
+        moving
+    }
+}
+
+/// The first report in the output of `migrate --json`.
+#[track_caller]
+pub fn report(said: &str) -> Value {
+    serde_json::from_str::<Value>(said).expect("JSON")[0].take()
 }
 
 impl Drop for Lab {

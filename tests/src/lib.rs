@@ -12,18 +12,25 @@ pub mod memory;
 pub mod pty;
 pub mod worker;
 
-pub use skips::skip;
+pub use skips::skip_this as skip;
+
+/// A setting of a test's long form from the environment (`docs/testing.md`), or that of its short form.
+#[track_caller]
+pub fn setting<T: std::str::FromStr>(name: &str, short: T) -> T {
+    let Ok(text) = std::env::var(name) else { return short };
+    text.parse().unwrap_or_else(|_| panic!("{name} cannot be {text}"))
+}
 
 /// Whether this machine can run labs. If not, the test is recorded as skipped.
-pub fn can_run_labs(test: &str) -> bool {
+pub fn can_run_labs() -> bool {
     if !nix::unistd::geteuid().is_root() {
-        skip(test, "needs root (namespaces, links, control groups)");
+        skip("needs root (namespaces, links, control groups)");
         return false;
     }
     let mut ip = std::process::Command::new("ip");
     ip.arg("-V").env("PATH", "/usr/sbin:/sbin:/usr/bin:/bin");
     if !ip.output().is_ok_and(|output| output.status.success()) {
-        skip(test, "needs the package iproute2");
+        skip("needs the package iproute2");
         return false;
     }
     true
@@ -33,8 +40,7 @@ pub fn can_run_labs(test: &str) -> bool {
 #[macro_export]
 macro_rules! require_labs {
     () => {{
-        let thread = std::thread::current();
-        if !$crate::can_run_labs(thread.name().unwrap_or("a test")) {
+        if !$crate::can_run_labs() {
             return;
         }
     }};

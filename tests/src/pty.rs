@@ -3,12 +3,13 @@
 use crate::lab::PATIENCE;
 use nix::fcntl::OFlag;
 use nix::pty::{grantpt, posix_openpt, ptsname_r, unlockpt};
+use parking_lot::Mutex;
 use std::fs::{File, OpenOptions};
 use std::io::{Read, Write};
 use std::os::fd::OwnedFd;
 use std::os::unix::fs::OpenOptionsExt;
 use std::process::{Child, Command, Stdio};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 /// The key Ctrl-C.
@@ -48,7 +49,7 @@ impl Terminal {
             // Reading fails with EIO when the last program has ended.
             while let Ok(count @ 1..) = output.read(&mut bytes) {
                 let text = String::from_utf8_lossy(&bytes[..count]);
-                shared.lock().unwrap_or_else(PoisonError::into_inner).push_str(&text);
+                shared.lock().push_str(&text);
             }
         });
         Terminal { child, keys, screen, seen: 0 }
@@ -65,7 +66,7 @@ impl Terminal {
         let until = Instant::now() + *PATIENCE;
         loop {
             {
-                let screen = self.screen.lock().unwrap_or_else(PoisonError::into_inner);
+                let screen = self.screen.lock();
                 if let Some(at) = screen[self.seen..].find(text) {
                     let before = screen[self.seen..self.seen + at].to_string();
                     self.seen += at + text.len();

@@ -35,7 +35,7 @@ fn paths(text: &str) -> Vec<&str> {
 #[test]
 fn files_that_pages_name_are_there() {
     let mut all = pages(&root().join("docs"));
-    all.extend(["README.md", "ARCHITECTURE.md"].map(|name| root().join(name)));
+    all.extend(["README.md", "ARCHITECTURE.md", "CHANGELOG.md"].map(|name| root().join(name)));
     let mut count = 0;
     for page in all {
         let text = fs::read_to_string(&page).expect("a page");

@@ -7,35 +7,30 @@
 //!
 //! The program calls the C library directly: what is under test is what the kernel does for it.
 
-mod aio;
 mod busy;
 mod calls;
 mod clocks;
 mod deadlines;
 mod files;
-mod futexes;
-mod heirs;
-mod huge_pages;
 mod identity;
 mod memory;
-mod pkeys;
 mod restart;
 mod scale;
-mod schedules;
 mod seccomp;
 mod shares;
 mod signals;
-mod stacks;
 mod threads;
 mod timers;
 mod traits;
 mod waits;
 
+use memory::{aio, huge_pages, pkeys, stacks};
 use std::ffi::CString;
 use std::os::unix::ffi::OsStringExt;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::{Duration, Instant};
+use threads::{futexes, inheritance, schedules};
 
 /// The directory in which the test and this process leave each other messages.
 pub struct Meeting {
@@ -108,8 +103,8 @@ fn main() {
         "traits" => traits::run(&meeting),
         "threads" => threads::run(&meeting),
         "schedules" => schedules::run(&meeting),
-        "heirs" => heirs::run(&meeting, false),
-        "heirs-of-another" => heirs::run(&meeting, true),
+        "heirs" => inheritance::run(&meeting, false),
+        "heirs-of-another" => inheritance::run(&meeting, true),
         "futexes" => futexes::run(&meeting),
         "membarrier" => threads::membarrier(&meeting),
         "signals" => signals::run(&meeting),

@@ -72,7 +72,7 @@ pub fn run(meeting: &Meeting) {
     ok("timer_delete", unsafe { libc::timer_delete(early) });
     arm(once, spec(4_000, 0));
     arm(often, spec(3_000, 200));
-    arm(idle, spec(100_000, 0));
+    arm(idle, spec(1_000_000, 0));
     arm(busy, spec(200, 0));
     let real = libc::itimerval {
         it_interval: libc::timeval { tv_sec: 0, tv_usec: 0 },
@@ -88,11 +88,11 @@ pub fn run(meeting: &Meeting) {
         fail(&format!("a timer with interval has {seconds} s left, interval {interval}"));
     }
     let (seconds, _) = left(idle);
-    if !(90.0..100.0).contains(&seconds) {
+    if !(900.0..1000.0).contains(&seconds) {
         fail(&format!("a timer without signal has {seconds} s left"));
     }
     let mut seen = Vec::new();
-    while seen.len() < 12 && now() - begun < 20.0 {
+    while now() - begun < 120.0 {
         // The CPU-time timer needs some CPU time.
         let busy_until = now() + 0.02;
         while now() < busy_until {}

@@ -1,77 +1,38 @@
 //! Interfaces of the Linux kernel, one file each, and parsers of `/proc`. No other crate uses `unsafe`.
+//!
+//! The folders sort the files by topic. Every module is named from the root: `linux::statx`.
 
-pub mod act_as;
-pub mod apart;
 pub mod bpf;
-pub mod close_range;
-pub mod cpuid;
-pub mod dirents;
-pub mod epoll;
-pub mod exit_status;
-pub mod fd;
-pub mod file_handle;
-pub mod file_identity;
-pub mod file_lock;
-pub mod file_owner;
-pub mod file_system;
-pub mod fork;
-pub mod fuse_device;
-pub mod heap;
-pub mod huge_pages;
-pub mod in_person;
-pub mod in_root;
-pub mod inotify;
-pub mod kcmp;
-pub mod kernel;
-pub mod landlock;
-pub mod local_time;
-pub mod loopback;
-pub mod mapping;
-pub mod message_queue;
-pub mod mounts;
-pub mod netdevice;
-pub mod next_pid;
-pub mod pagemap_scan;
-mod parallel;
-pub mod path_call;
-pub mod pipe;
+mod descriptors;
+mod files;
+mod memory;
+mod network;
 pub mod proc;
-pub mod process_vm;
-pub mod ptrace;
-pub mod pty;
-pub mod quota;
-pub mod read_ahead;
-pub mod recorder;
-pub mod reflink;
-pub mod rights;
-pub mod rlimit;
-pub mod rw_flags;
-pub mod sched;
-pub mod seccomp;
-pub mod semaphore;
-pub mod shared_memory;
-pub mod signalfd;
-pub mod sigpipe;
-pub mod sock_diag;
-pub mod socket;
-pub mod socket_address;
-pub mod socket_group;
-pub mod socket_message;
-pub mod soft_dirty;
-pub mod spawn;
-pub mod standstill;
-pub mod stat_board;
-pub mod statx;
-pub mod stdio;
-pub mod tap;
-pub mod task_events;
-pub mod terminal_ioctl;
-pub mod thread_kick;
-pub mod threads;
-pub mod time_namespace;
-pub mod timerfd;
-pub mod uring;
-pub mod userfaultfd;
-pub mod vm_flags;
-pub mod wait;
-pub mod xattr;
+mod processes;
+mod security;
+mod system;
+mod terminals;
+
+pub use bpf::vm_flags;
+pub use descriptors::{
+    close_range, epoll, fd, file_owner, inotify, message_queue, pipe, recorder, rw_flags, signalfd, statx,
+    stdio, timerfd, uring,
+};
+pub use files::{
+    dirents, file_handle, file_identity, file_lock, file_system, fuse_device, in_root, mounts, path_call,
+    private_fds, quota, reflink, stat_cache, xattr,
+};
+pub use memory::{
+    huge_pages, pagemap_scan, process_vm, read_ahead, semaphore, shared_memory, soft_dirty, userfaultfd,
+};
+pub use network::{
+    loopback, netdevice, sock_diag, socket, socket_address, socket_group, socket_message, tap,
+};
+pub use proc::mapping;
+pub use processes::{
+    exclusive_cpus, exit_status, fork, kcmp, next_pid, ptrace, rlimit, sched, sigpipe, spawn, task_events,
+    thread_kick, time_namespace, wait,
+};
+pub use security::{act_as, as_user, landlock, rights, seccomp};
+pub use system::{cpuid, heap, kernel, local_time, threads};
+pub use terminals::{pty, pty_queues, terminal_ioctl};

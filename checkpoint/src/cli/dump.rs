@@ -5,10 +5,10 @@
 
 use super::caller::Caller;
 use super::interrupt::Interrupt;
-use super::own_pids;
 use super::place::{self, Sink};
 use super::{
-    FAILED, Failure, INTERRUPTED, Location, NOT_MIGRATABLE, REFUSED, USAGE, away, bytes, programs, worker,
+    FAILED, Failure, INTERRUPTED, Location, NOT_MIGRATABLE, REFUSED, USAGE, away, bytes, own_pids, programs,
+    worker,
 };
 use crate::dump::tree::{self, FrozenTree};
 use crate::dump::{DumpError, Run, marks, objects};
@@ -17,8 +17,9 @@ use crate::image::ProcessImage;
 use crate::image::stream::{Compress, Options, StreamError, StreamStats, StreamWriter};
 use crate::inspect::sockets::{CONNECTION, Others};
 use crate::inspect::{self, Blocker, Inventory, InventoryError, Rules};
-use crate::restore::rehearsal;
-use crate::tracee::{Recovered, TraceeError, recover, stub};
+use crate::patches::stub;
+use crate::restore::dry_run;
+use crate::tracee::{Recovered, TraceeError, recover};
 use linux::ptrace::{self, Stop};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::{Pid, getegid, getgroups};
@@ -384,7 +385,7 @@ fn write(
     marks::add(&frozen.pids(), &mut images);
     images[0].supplement.went_on = arguments.leave_running || arguments.leave_stopped;
     if !arguments.elsewhere {
-        let obstacles = rehearsal::obstacles(&images, objects.iter().map(|object| &object.image));
+        let obstacles = dry_run::obstacles(&images, objects.iter().map(|object| &object.image));
         if !obstacles.is_empty() {
             return Err(Error::Unrestorable(obstacles));
         }

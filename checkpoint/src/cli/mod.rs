@@ -7,6 +7,7 @@
 mod away;
 mod caller;
 mod checkpoints;
+mod child;
 mod dump;
 mod files;
 mod inspect;

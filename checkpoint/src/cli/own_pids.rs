@@ -218,7 +218,7 @@ impl Namespaces {
 /// Does `work` in a child, which gets this process' signals, and SIGTERM at its end.
 fn in_child(signals: &Held, work: impl FnOnce() -> Result<ExitCode, Failure>) -> Result<u8, Failure> {
     match fork(0, None).map_err(|errno| Failure::new(FAILED, "cannot start a process", errno, "try again"))? {
-        Side::Parent(child) => super::restore::wait_for(child, signals),
+        Side::Parent(child) => super::child::wait_for(child, signals),
         Side::Child => {
             let _ = nix::sys::prctl::set_pdeathsig(nix::sys::signal::Signal::SIGTERM);
             let status = work().unwrap_or_else(|failure| failure.tell());
@@ -244,7 +244,7 @@ fn attend(first: i32, mut told: File) -> Result<ExitCode, Failure> {
                 // The first process has failed, and has printed the reason.
                 _ => {
                     let status = wait::child(first).map_err(lost)?;
-                    return Ok(super::restore::exit_status(status).into());
+                    return Ok(super::child::exit_status(status).into());
                 }
             }
             continue;

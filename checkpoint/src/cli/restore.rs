@@ -1,5 +1,6 @@
 //! `migckpt restore`: brings a process back, and waits for it as if it had been started here.
 
+use super::child::wait_for;
 use super::interrupt::Held;
 use super::own_pids::{self, Outside};
 use super::{FAILED, Failure, Location, NOT_MIGRATABLE, REFUSED, files, json, line, place, programs};
@@ -15,9 +16,7 @@ use crate::series::copies::Copies;
 use crate::series::journal::{Review, Running, Writer};
 use crate::series::store::{self, Checkpoint};
 use crate::tracee::TraceeError;
-use linux::wait;
 use nix::errno::Errno;
-use nix::unistd::{Pid, getpgid, getpgrp};
 use std::path::PathBuf;
 use std::process::ExitCode;
 
@@ -76,7 +75,7 @@ pub fn run(arguments: &RestoreArguments) -> Result<ExitCode, Failure> {
     let images =
         files::states(&newest).filter(|images| tree::blockers(images).is_empty() && images.iter().all(fits));
     // This comes before a user namespace, in which the user's groups have no numbers.
-    let (mut before, mut journal) = (Before::default(), None);
+    let (mut before, mut journal) = (Preconditions::default(), None);
     if let Some(images) = &images {
         (before, journal) = prepare(arguments, &newest, images)?;
     }
@@ -101,7 +100,7 @@ pub fn run(arguments: &RestoreArguments) -> Result<ExitCode, Failure> {
 
 /// The state of an image's files and input before its restore.
 #[derive(Default)]
-struct Before {
+struct Preconditions {
     review: Review,
     input: Input,
 }
@@ -111,7 +110,7 @@ fn prepare(
     arguments: &RestoreArguments,
     image: &Location,
     images: &[ProcessImage],
-) -> Result<(Before, Option<Writer>), Failure> {
+) -> Result<(Preconditions, Option<Writer>), Failure> {
     let checkpoint = match image {
         Location::Directory(path) => store::number_of(path, "json").and_then(|_| Checkpoint::at(path).ok()),
         Location::Stream => None,
@@ -142,13 +141,13 @@ fn prepare(
     if !arguments.changed_files {
         files::check_temporaries(image, images, &review, arguments.dry_run)?;
     }
-    Ok((Before { review, input }, writer))
+    Ok((Preconditions { review, input }, writer))
 }
 
 /// Restores a process. `outside` is given if this program is the first process of a PID namespace.
 fn restore(
     arguments: &RestoreArguments,
-    (newest, before): (&Location, &Before),
+    (newest, before): (&Location, &Preconditions),
     mut outside: Option<Outside>,
 ) -> Result<ExitCode, Failure> {
     let location = Location::of(&arguments.image);
@@ -269,34 +268,6 @@ fn tell_stopped(image: &ProcessImage) {
             "migckpt: process {} is stopped, as it was; kill -CONT {} continues it",
             image.pid, image.pid
         );
-    }
-}
-
-/// Waits for the process' end, and passes signals on meanwhile.
-pub fn wait_for(pid: i32, signals: &Held) -> Result<u8, Failure> {
-    let lost = |errno: Errno| {
-        Failure::new(FAILED, format!("cannot wait for process {pid}"), errno, "it runs on by itself")
-    };
-    loop {
-        match wait::any_child(libc::__WALL).map_err(lost)? {
-            Some((ended, status)) if ended == pid => return Ok(exit_status(status)),
-            Some(_) => continue,
-            None => {}
-        }
-        let Some((signal, from_terminal)) = signals.next().map_err(lost)? else { continue };
-        // The terminal has sent the signal to every process of the group.
-        let same_group = getpgid(Some(Pid::from_raw(pid))) == Ok(getpgrp());
-        if !(from_terminal && same_group) {
-            let _ = wait::kill(pid, signal);
-        }
-    }
-}
-
-/// The exit status as shells report it.
-pub fn exit_status(status: i32) -> u8 {
-    match libc::WIFEXITED(status) {
-        true => libc::WEXITSTATUS(status) as u8,
-        false => 128u8.wrapping_add(libc::WTERMSIG(status) as u8),
     }
 }
 

@@ -1,7 +1,7 @@
 //! `migckpt run`: runs a command in instalments, under a scheduler that warns of a time limit with a signal.
 
+use super::child::exit_status;
 use super::interrupt::Held;
-use super::restore::exit_status;
 use super::{FAILED, Failure, Location, NOT_MIGRATABLE, dump, own_pids, place};
 use crate::inspect::tree;
 use linux::wait;

@@ -5,8 +5,8 @@
 //! largest program when memory is short, its parent makes the processes whole.
 
 use super::Failure;
+use super::child::exit_status;
 use super::interrupt::Held;
-use super::restore::exit_status;
 use crate::inspect::tree;
 use crate::tracee::recover;
 use linux::close_range::close_range;

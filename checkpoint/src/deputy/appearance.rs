@@ -3,7 +3,8 @@
 use super::Deputy;
 use crate::image::ProcessImage;
 use crate::inspect::tree;
-use crate::tracee::{TraceeError, stub};
+use crate::patches::stub;
+use crate::tracee::TraceeError;
 use serde::{Deserialize, Serialize};
 use std::os::unix::fs::FileExt;
 
@@ -60,7 +61,7 @@ impl Deputy {
     }
 
     /// Waits for the children that have ended since `image` was read. A long build would otherwise leave thousands of
-    /// zombies. The home-coming makes those anew that the guest has not waited for ([`super::births::leave_zombies`]).
+    /// zombies. The home-coming makes those anew that the guest has not waited for ([`super::children::leave_zombies`]).
     /// That is impossible while a group or session has the number, so those for which `is_leader` holds stay.
     pub fn reap(&mut self, image: &ProcessImage, is_leader: impl Fn(i32) -> bool) -> Result<(), TraceeError> {
         let is_new = |&child: &i32| {

@@ -1,12 +1,12 @@
-//! Puts frozen processes into their process groups, at home or in a house.
+//! Puts frozen processes into their process groups, at home or in a sandbox.
 //!
 //! A group can be joined only while somebody is in it, and only the process with its number can begin it (setpgid(2)). Where
 //! that one has ended, a child with its number leads the group until a member is in.
 
-use super::births;
+use super::children;
 use crate::image::ZombieImage;
 use crate::restore::RestoreError;
-use crate::tracee::{Call, Offspring, Tracee, TraceeError};
+use crate::tracee::{Call, NewChild, Tracee, TraceeError};
 
 /// A process that is to be in a group. The numbers are those of its own PID namespace.
 pub struct Joiner<'a> {
@@ -55,11 +55,11 @@ pub fn put_zombies(parent: &mut Tracee, zombies: &[ZombieImage]) -> Result<(), T
 pub fn found(member: &mut Tracee, group: i32) -> Result<(), RestoreError> {
     // Nothing is copied for a child that never runs.
     let flags = (libc::CLONE_VM | libc::CLONE_FILES) as u64;
-    let leader = births::bear_as(member, Offspring { pid: group, flags, exit_signal: 0 })?;
+    let leader = children::fork_child_as(member, NewChild { pid: group, flags, exit_signal: 0 })?;
     let put = |pid: i32| Call::must(JOINING, libc::SYS_setpgid, [pid as u64, group as u64, 0, 0, 0, 0]);
     let joined = member.must_all(0, &[put(group), put(0)]);
     leader.kill()?;
-    births::forget(member, group)?;
+    children::forget(member, group)?;
     Ok(joined.map(drop)?)
 }
 

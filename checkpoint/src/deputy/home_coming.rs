@@ -3,7 +3,8 @@
 use super::{Deputy, SigInfo, signal_number};
 use crate::image::ProcessImage;
 use crate::inspect::tree::has_ended;
-use crate::tracee::{Call, Tracee, TraceeError, stub};
+use crate::patches::stub;
+use crate::tracee::{Call, Tracee, TraceeError};
 use linux::proc::status::Status;
 use linux::ptrace::SIGINFO_LEN;
 use linux::rlimit;
@@ -38,7 +39,7 @@ pub fn reconcile_threads(tracee: &mut Tracee, wanted: &[i32]) -> Result<(), Trac
     }
     for &tid in wanted {
         if tracee.index_of(tid).is_none() && tracee.add_thread(tid, true).is_err() {
-            steer(tracee, tid)?;
+            retry_for_pid(tracee, tid)?;
         }
     }
     Ok(())
@@ -65,8 +66,8 @@ pub fn drop_settings(
     tracee.must_all(0, &calls.into_iter().flatten().collect::<Vec<_>>()).map(drop)
 }
 
-fn steer(tracee: &mut Tracee, tid: i32) -> Result<(), TraceeError> {
-    let made = tracee.steer(tid, |tracee| match tracee.add_thread(tid, false)? {
+fn retry_for_pid(tracee: &mut Tracee, tid: i32) -> Result<(), TraceeError> {
+    let made = tracee.retry_for_pid(tid, |tracee| match tracee.add_thread(tid, false)? {
         i if tracee.tid(i) == tid => Ok(Some(())),
         i => tracee.end_thread(i).map(|()| None),
     })?;

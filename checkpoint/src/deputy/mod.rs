@@ -10,9 +10,8 @@
 //! order. What is sent to another thread alone is collected by [`Deputy::thread_signals`].
 
 mod appearance;
-pub mod births;
-pub(crate) mod core_flag;
-mod errands;
+pub mod children;
+
 pub mod groups;
 mod home_coming;
 mod killed;
@@ -20,6 +19,7 @@ mod locks;
 mod park;
 pub mod program;
 mod program_hold;
+mod proxy_calls;
 pub mod refork;
 pub mod rights;
 pub mod segments;
@@ -39,8 +39,9 @@ pub use program_hold::{HOLDER_NAME, ProgramHold};
 pub use taken::not_taken;
 pub use witness::{WITNESS_NAME, Witness, is_pending};
 
-use crate::tracee::naps::Naps;
-use crate::tracee::{ALL_SIGNALS, STOP_LIMIT, Tracee, TraceeError, is_continued, is_overdue, set_call, stub};
+use crate::patches::stub;
+use crate::tracee::backoff::Backoff;
+use crate::tracee::{ALL_SIGNALS, STOP_LIMIT, Tracee, TraceeError, is_continued, is_overdue, set_call};
 use linux::file_lock::RANGE_BYTES;
 use linux::ptrace::{self, Regs, SIGINFO_LEN, Stop, SyscallSide};
 use nix::errno::Errno;
@@ -227,7 +228,7 @@ impl Deputy {
         }
         if let End::Signalled { core: true, .. } = end {
             let (mut tracee, _) = self.freeze()?;
-            core_flag::prepare(&mut tracee, true)?;
+            crate::restore::prepare_core_flag(&mut tracee, true)?;
             self = Deputy::park_prefilled(tracee, Vec::new())?;
         }
         self.interrupted()?;
@@ -272,13 +273,13 @@ impl Deputy {
     /// Kills the process, and waits for its end as its tracer, so that its parent hears of it at once.
     pub fn kill_and_reap(self) {
         self.kill(libc::SIGKILL);
-        let (deadline, mut naps) = (Instant::now() + STOP_LIMIT, Naps::default());
+        let (deadline, mut backoff) = (Instant::now() + STOP_LIMIT, Backoff::default());
         while !is_overdue(self.pid, deadline) {
             // The only stop that is left is the one in front of its end.
             let _ = ptrace::cont(self.pid, 0);
             match ptrace::wait(self.pid, false) {
                 Ok(Some(Stop::Gone(_))) | Err(_) => return,
-                Ok(_) => naps.nap(),
+                Ok(_) => backoff.pause(),
             }
         }
     }
@@ -315,15 +316,15 @@ impl Deputy {
         if self.holding {
             return self.keep_caught();
         }
-        let mut naps = Naps::default();
+        let mut backoff = Backoff::default();
         ptrace::interrupt(self.pid).map_err(|e| self.kernel("PTRACE_INTERRUPT", e))?;
         loop {
             // A step that has failed may have left the leader in a stop whose report is taken.
-            let stands = !naps.is_eager() && ptrace::regs(self.pid).is_ok();
+            let stands = !backoff.is_eager() && ptrace::regs(self.pid).is_ok();
             let signal = match self.next_stop(false)? {
                 None if stands => return Ok(()),
                 None => {
-                    naps.nap();
+                    backoff.pause();
                     continue;
                 }
                 Some(Stop::Event) => return Ok(()),
@@ -525,8 +526,13 @@ mod tests {
         let flags = (libc::CLONE_VFORK | libc::SIGCHLD) as u64;
         set_call(&mut regs, deputy.stub + stub::CODE_SYSCALL, libc::SYS_clone, [flags, 0, 0, 0, 0, 0]);
         deputy.set_regs(&regs).expect("it stands");
-        ptrace::cont(pid, 0).expect("it goes on");
-        let holder = std::iter::repeat_with(|| children(pid).pop()).flatten().next().expect("a child");
+        let holder = loop {
+            // An interrupt that has come during another stop makes a stop of its own.
+            let _ = ptrace::cont(pid, 0);
+            if let Some(child) = children(pid).pop() {
+                break child;
+            }
+        };
         std::thread::spawn(move || {
             std::thread::sleep(STOP_LIMIT + Duration::from_millis(300));
             linux::wait::kill(holder, libc::SIGKILL)

@@ -2,11 +2,12 @@
 //!
 //! Only so `/proc/PID/exe` is right for every user, and the kernel keeps the file from being overwritten (`ETXTBSY`).
 
-use super::{Deputy, births, pass_one, reconcile_threads, rights, set_cloexec};
+use super::{Deputy, children, pass_one, reconcile_threads, rights, set_cloexec};
 use crate::image::ProcessImage;
-use crate::tracee::stub::Phase;
-use crate::tracee::{Offspring, Tracee, TraceeError};
-use linux::proc::{self, status::Stat};
+use crate::patches::stub::Phase;
+use crate::tracee::{NewChild, Tracee, TraceeError};
+use linux::proc;
+use linux::proc::status::Stat;
 use std::os::fd::{AsFd, OwnedFd};
 
 /// Most bytes of a command line that fit into the stub beside a path.
@@ -48,20 +49,20 @@ pub fn path_of(fd: i32) -> Vec<u8> {
 /// into the host's memory only.
 pub fn can_execute(deputy: &mut Tracee, program: &[u8]) -> bool {
     let pid = deputy.pid();
-    rehearse(deputy, program)
+    check(deputy, program)
         .inspect_err(|error| tracing::debug!(pid, %error, "a deputy keeps its old program"))
         .is_ok()
 }
 
-fn rehearse(deputy: &mut Tracee, program: &[u8]) -> Result<(), TraceeError> {
+fn check(deputy: &mut Tracee, program: &[u8]) -> Result<(), TraceeError> {
     let mut child =
-        deputy.make_child(0, Offspring { pid: 0, flags: libc::CLONE_VM as u64, exit_signal: 0 })?;
+        deputy.make_child(0, NewChild { pid: 0, flags: libc::CLONE_VM as u64, exit_signal: 0 })?;
     let (pid, mut executed) = (child.pid(), child.end_with_tracer());
     if executed.is_ok() {
         (child, executed) = child.execute_as(program, b"");
     }
     child.kill()?;
-    births::forget(deputy, pid).and(executed)
+    children::forget(deputy, pid).and(executed)
 }
 
 /// Has a frozen deputy execute a program. It keeps its descriptors and locks, and gets a stub outside of the ranges `avoid`.

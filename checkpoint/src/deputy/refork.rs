@@ -4,11 +4,11 @@
 //! task ends, and the fork makes a sibling that takes over its memory and its files. So all that is slow or likely to fail
 //! is done while the task still exists.
 
-use super::births::forget;
+use super::children::forget;
 use super::{SigInfo, drain_pending, install_fds, pass_one};
 use crate::inspect::tree;
 use crate::restore::RestoreError;
-use crate::tracee::{Call, Offspring, Tracee, TraceeError};
+use crate::tracee::{Call, NewChild, Tracee, TraceeError};
 use linux::fd::{pidfd_getfd, pidfd_open};
 use linux::kcmp::{self, Shared};
 use linux::proc::status::{Stat, Status};
@@ -55,7 +55,7 @@ impl Fork {
         require(old.group_stop().or(parent.group_stop()).is_none(), "it or its parent is stopped")?;
         let exit_signal = Stat::read(pid).ok().and_then(|stat| stat.number(EXIT_SIGNAL));
         let exit_signal = exit_signal.ok_or(TraceeError::Died { tid: pid })? as i32;
-        let tracee = parent.make_child(0, Offspring { pid: 0, flags: 0, exit_signal })?;
+        let tracee = parent.make_child(0, NewChild { pid: 0, flags: 0, exit_signal })?;
         let mut fork = Fork { inner: inner_pid(&tracee)?, tracee };
         match fork.become_like(old) {
             Ok(()) => Ok(fork),
@@ -111,13 +111,13 @@ impl Fork {
         caught.extend(drain_pending(&mut old)?);
         Fork { tracee: old, inner: pid }.end(parent)?;
         let flags = (libc::CLONE_PARENT | libc::CLONE_VM | libc::CLONE_FILES) as u64;
-        match self.tracee.make_child(0, Offspring { pid, flags, exit_signal: 0 }) {
+        match self.tracee.make_child(0, NewChild { pid, flags, exit_signal: 0 }) {
             // An ordinary user's process may not choose a PID.
             Err(TraceeError::Inside { errno: Errno::EPERM, .. }) => {}
             made => return made,
         }
-        let made = self.tracee.steer(pid, |fork| {
-            match fork.make_child(0, Offspring { pid: 0, flags, exit_signal: 0 })? {
+        let made = self.tracee.retry_for_pid(pid, |fork| {
+            match fork.make_child(0, NewChild { pid: 0, flags, exit_signal: 0 })? {
                 made if made.pid() == pid => Ok(Some(made)),
                 other => Fork { inner: other.pid(), tracee: other }.end(parent).map(|()| None),
             }

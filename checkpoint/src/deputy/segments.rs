@@ -7,7 +7,8 @@
 
 use crate::image::{Backing, Vma};
 use crate::inspect::{mappings, objects};
-use crate::tracee::{Call, Tracee, TraceeError, stub};
+use crate::patches::stub;
+use crate::tracee::{Call, Tracee, TraceeError};
 use linux::shared_memory::Attached;
 use nix::errno::Errno;
 use rustix::fs::{IFlags, ioctl_getflags, ioctl_setflags};

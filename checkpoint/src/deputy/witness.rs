@@ -4,7 +4,7 @@
 //! terminal, to which nobody sends a signal by its PID. A signal that a deputy and the witness have both got was sent
 //! to the group. A group can be joined only from within its session (setpgid(2)), so a deputy makes the witness.
 
-use super::{Deputy, DeputyEvent, SigInfo, births, signal_number};
+use super::{Deputy, DeputyEvent, SigInfo, children, signal_number};
 use crate::restore::RestoreError;
 use crate::tracee::{Call, Tracee, TraceeError};
 use linux::proc::status::Status;
@@ -33,7 +33,7 @@ pub struct Witness {
 impl Witness {
     /// Makes a witness in the group of a frozen deputy. It is a child of the process that takes orphans.
     pub fn make(deputy: &mut Tracee) -> Result<Witness, RestoreError> {
-        let mut tracee = births::bear_passing(deputy)?;
+        let mut tracee = children::fork_child_passing(deputy)?;
         let mut executed = Ok(());
         for program in PROGRAMS {
             (tracee, executed) = tracee.execute_as(program, WITNESS_NAME.as_bytes());

@@ -1,13 +1,14 @@
 //! Questions that only the process itself can ask the kernel. They go in one batch of injected calls: the leader asks
 //! for the process, and each thread for itself.
 
+use super::memory::{aio, pkeys};
 use super::waits::Waits;
-use super::{DumpError, Seen, aio, membarrier, process_settings};
+use super::{DumpError, KernelThreads, membarrier, next, process_settings};
+use crate::bytes::u64_at;
 use crate::image::process_settings::{PolicyImage, ProcessTraits, ThreadTraits};
 use crate::image::{Backing, ContextImage, CpuTimesImage, MAX_VDSO, Vma};
 use crate::inspect::timers::readable;
-use crate::restore::pkeys;
-use crate::tracee::forget_additions;
+use crate::patches::forget_additions;
 use crate::tracee::restart::{self, Timeout, original_call};
 use crate::tracee::{Call, Jobs, Reply, ThreadState, Tracee, cpu_clocks, must_each_of};
 use linux::bpf::threads::{Settings, Shares, Thread};
@@ -127,11 +128,11 @@ pub struct Asked<'a> {
     /// Its mappings, whose memory policies are asked for too.
     pub vmas: &'a [Vma],
     /// The kernel's data of its threads.
-    pub seen: &'a Seen,
+    pub seen: &'a KernelThreads,
 }
 
 /// The thread that answers for a thread.
-enum Answerer<'a> {
+enum ProxyThread<'a> {
     /// The thread itself.
     Itself,
     /// An identical thread, by its place among the threads that are asked. The second value has what the kernel shows
@@ -148,7 +149,8 @@ pub fn ask(mut asked: Vec<Asked<'_>>) -> Result<Vec<Answers>, DumpError> {
         .iter()
         .map(|one| [of_process.clone(), process_settings::policy_questions(one.vmas)].concat())
         .collect();
-    let answerers: Vec<Vec<Answerer<'_>>> = asked.iter().map(|one| answerers(one.tracee, one.seen)).collect();
+    let answerers: Vec<Vec<ProxyThread<'_>>> =
+        asked.iter().map(|one| answerers(one.tracee, one.seen)).collect();
     let mut jobs: Vec<(&mut Tracee, Jobs<'_>)> = asked
         .iter_mut()
         .zip(&of_leaders)
@@ -156,7 +158,7 @@ pub fn ask(mut asked: Vec<Asked<'_>>) -> Result<Vec<Answers>, DumpError> {
         .map(|((one, of_leader), answerers)| {
             let calls = |i| if i == 0 { of_leader.as_slice() } else { of_thread.as_slice() };
             let themselves = answerers.iter().enumerate();
-            let themselves = themselves.filter(|(_, answerer)| matches!(answerer, Answerer::Itself));
+            let themselves = themselves.filter(|(_, answerer)| matches!(answerer, ProxyThread::Itself));
             (&mut *one.tracee, themselves.map(|(i, _)| (i, calls(i))).collect())
         })
         .collect();
@@ -169,7 +171,7 @@ pub fn ask(mut asked: Vec<Asked<'_>>) -> Result<Vec<Answers>, DumpError> {
 }
 
 /// Chooses who answers for each thread. The leader answers for the process, and so always for itself.
-fn answerers<'a>(tracee: &Tracee, seen: &'a Seen) -> Vec<Answerer<'a>> {
+fn answerers<'a>(tracee: &Tracee, seen: &'a KernelThreads) -> Vec<ProxyThread<'a>> {
     let mut asked = 0;
     let mut alike: BTreeMap<(Shares, Settings), usize> = BTreeMap::new();
     let of_one = |i: usize| {
@@ -178,18 +180,18 @@ fn answerers<'a>(tracee: &Tracee, seen: &'a Seen) -> Vec<Answerer<'a>> {
         if i > 0
             && let Some((other, thread)) = key.and_then(|key| alike.get(&key)).zip(thread)
         {
-            return Answerer::Another(*other, thread);
+            return ProxyThread::Another(*other, thread);
         }
         alike.extend(key.map(|key| (key, asked)));
         asked += 1;
-        Answerer::Itself
+        ProxyThread::Itself
     };
     (0..tracee.thread_count()).map(of_one).collect()
 }
 
 impl Answers {
     /// Reads the replies of the threads that were asked, the leader's first.
-    fn from(replies: Vec<Vec<Reply>>, answerers: Vec<Answerer<'_>>) -> Answers {
+    fn from(replies: Vec<Vec<Reply>>, answerers: Vec<ProxyThread<'_>>) -> Answers {
         let mut replies = replies.into_iter();
         let mut leaders = replies.next().unwrap_or_default().into_iter();
         let process = ProcessAnswers::from(&mut leaders);
@@ -198,9 +200,9 @@ impl Answers {
         let others = replies.map(|of_one| ThreadAnswers::from(&mut of_one.into_iter()));
         let answers: Vec<ThreadAnswers> = std::iter::once(leader).chain(others).collect();
         let mut itself = answers.iter();
-        let of_one = |answerer: Answerer<'_>| match answerer {
-            Answerer::Itself => itself.next().expect("one answer of each who is asked").clone(),
-            Answerer::Another(other, thread) => answers[other].of_another(thread),
+        let of_one = |answerer: ProxyThread<'_>| match answerer {
+            ProxyThread::Itself => itself.next().expect("one answer of each who is asked").clone(),
+            ProxyThread::Another(other, thread) => answers[other].of_another(thread),
         };
         let threads = answerers.into_iter().map(of_one).collect();
         Answers { process, threads, policies }
@@ -474,21 +476,16 @@ fn prctl(option: i32) -> Call {
     Call::must("prctl", libc::SYS_prctl, [option as u64, 0, 0, 0, 0, 0])
 }
 
-/// Takes the next reply. There is one for each question.
-pub(super) fn next(replies: &mut impl Iterator<Item = Reply>) -> Reply {
-    replies.next().expect("as many replies as questions, or must_each fails")
-}
-
 impl ProcessAnswers {
     fn from(replies: &mut impl Iterator<Item = Reply>) -> ProcessAnswers {
         let brk = next(replies).value as u64;
-        let action = |reply: Reply| std::array::from_fn(|n| word(reply.answer(0), n * 8));
+        let action = |reply: Reply| std::array::from_fn(|n| u64_at(reply.answer(0), n * 8));
         let actions = (0..SIGNALS).map(|_| action(next(replies))).collect();
         let mut limits = Vec::with_capacity(LIMITS as usize);
         for resource in 0..LIMITS {
             let reply = next(replies);
             if reply.value == 0 {
-                limits.push((resource, word(reply.answer(0), 0), word(reply.answer(0), 8)));
+                limits.push((resource, u64_at(reply.answer(0), 0), u64_at(reply.answer(0), 8)));
             }
         }
         let itimers = itimers(replies);
@@ -511,7 +508,7 @@ impl ProcessAnswers {
             thp_disable: next(replies).value,
             securebits: next(replies).value as u32,
             dumpable: next(replies).value as u32,
-            child_subreaper: word(next(replies).answer(0), 0) as u32 != 0,
+            child_subreaper: u64_at(next(replies).answer(0), 0) as u32 != 0,
             membarrier: membarrier::registered(&mut || next(replies).value),
             pkeys: pkeys::allocated(&replies.take(pkeys::KEYS.into()).collect::<Vec<Reply>>()),
             traits: process_settings::process(replies),
@@ -538,17 +535,17 @@ impl ThreadAnswers {
 
     fn from(replies: &mut impl Iterator<Item = Reply>) -> ThreadAnswers {
         let tid = next(replies).value as i32;
-        let clear_child_tid = word(next(replies).answer(0), 0);
+        let clear_child_tid = u64_at(next(replies).answer(0), 0);
         let stack = next(replies);
         let stack = stack.answer(0);
         let comm = next(replies);
         let mut answers = ThreadAnswers {
             tid,
             clear_child_tid,
-            altstack: (word(stack, 0), word(stack, 8) as u32, word(stack, 16)),
+            altstack: (u64_at(stack, 0), u64_at(stack, 8) as u32, u64_at(stack, 16)),
             comm: comm.answer(0).split(|&byte| byte == 0).next().unwrap_or_default().to_vec(),
             timer_slack_ns: next(replies).value as u64,
-            pdeathsig: word(next(replies).answer(0), 0) as u32,
+            pdeathsig: u64_at(next(replies).answer(0), 0) as u32,
             seccomp_mode: next(replies).value as u8,
             securebits: next(replies).value as u32,
             traits: ThreadTraits::default(),
@@ -562,15 +559,11 @@ impl ThreadAnswers {
 /// Interval and value of `struct itimerval` or `itimerspec`, in the unit of their second part. `second`: so many of
 /// these units are a second.
 fn two_times(bytes: &[u8], second: u64) -> (u64, u64) {
-    let time = |at| word(bytes, at).saturating_mul(second).saturating_add(word(bytes, at + 8));
+    let time = |at| u64_at(bytes, at).saturating_mul(second).saturating_add(u64_at(bytes, at + 8));
     (time(0), time(16))
 }
 
 /// A `struct timespec` in nanoseconds.
 fn one_time(bytes: &[u8]) -> u64 {
-    word(bytes, 0).saturating_mul(1_000_000_000).saturating_add(word(bytes, 8))
-}
-
-fn word(bytes: &[u8], at: usize) -> u64 {
-    u64::from_le_bytes(bytes[at..at + 8].try_into().expect("eight bytes"))
+    u64_at(bytes, 0).saturating_mul(1_000_000_000).saturating_add(u64_at(bytes, 8))
 }

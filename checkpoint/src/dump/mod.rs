@@ -3,49 +3,43 @@
 //! Most facts come from outside, by `/proc` and ptrace(2). The rest only the process itself can ask, by system calls
 //! that are run inside it. The process stays unchanged but for the stub, which the freeze's end removes.
 
-mod aio;
 mod eventfds;
-mod huge;
 mod inside;
-mod loader;
 pub mod marks;
 mod membarrier;
-pub mod objects;
-mod pages;
-pub(crate) mod parents;
+mod memory;
 pub mod pipes;
 mod process_settings;
 mod reports;
 pub(crate) mod seccomp;
-mod shared;
 pub mod sockets;
 mod terminals;
 pub(crate) mod timers;
 pub mod tree;
 mod waits;
-mod write_back;
 
-pub use pages::{Run, for_each_run, for_each_run_of_child};
+pub use memory::objects;
+pub use memory::pages::{Run, for_each_run, for_each_run_of_child};
+pub(crate) use memory::{parents, pkeys};
 pub use waits::Waits;
 
 use crate::image::cpu::CpuImage;
 use crate::image::process_settings::ProcessTraits;
 use crate::image::reports::ReportImage;
-use crate::image::shares::{ApartImage, SharesImage};
+use crate::image::shares::{SharesImage, UnsharedImage};
 use crate::image::{
     CredsImage, FilesImage, FsImage, MiscImage, MmImage, ProcessImage, RseqImage, SignalsImage,
     SupplementImage, ThreadImage, Vma,
 };
 use crate::inspect::family::Family;
-use crate::inspect::{self, spread};
-use crate::tracee::{Tracee, TraceeError, install_stubs};
+use crate::inspect::{self, parallel};
+use crate::tracee::{Reply, Tracee, TraceeError, install_stubs};
 use inside::{Asked, Inside};
 use linux::bpf::threads::{self, Thread};
 use linux::kcmp::{self, Shared};
 use linux::pagemap_scan::Scanner;
-use linux::proc;
 use linux::proc::status::{Stat, Status};
-use linux::{ptrace, sched};
+use linux::{proc, ptrace, sched};
 use std::collections::BTreeMap;
 use std::io;
 use std::os::unix::fs::MetadataExt;
@@ -170,7 +164,7 @@ fn read_state_of(
     let of_threads = threads.iter().flat_map(|thread| &thread.pending);
     timers::disarm_gone_off(&mut timers, pending.iter().chain(of_threads));
     let fs = read_fs(pid, &status)?;
-    read_apart(&inside, &fs, &seen, &mut threads)?;
+    read_unshared(&inside, &fs, &seen, &mut threads)?;
     let traits = inside.traits_of_memory(&mm.vmas, &status, of_system)?;
     let (actions, limits) = (inside.process.actions, inside.process.limits);
     let number = |n| stat.number(n).ok_or(DumpError::Strange { what: "stat", pid });
@@ -231,7 +225,7 @@ fn add_lost_leader(pid: i32, image: &mut ProcessImage) -> Result<(), DumpError> 
         comm: proc::read(pid, "comm").unwrap_or_default().trim_ascii_end().to_vec(),
         pdeathsig: 0,
         creds: None,
-        apart: ApartImage { ended: Some(number(52)?), ..ApartImage::default() },
+        apart: UnsharedImage { ended: Some(number(52)?), ..UnsharedImage::default() },
         ..first.clone()
     };
     image.threads.insert(0, leader);
@@ -247,18 +241,18 @@ struct Outside {
     creds_of_threads: Vec<Option<CredsImage>>,
     /// Scheduling of all threads, the leader's first.
     plans: Vec<Plan>,
-    told: Told,
-    seen: Seen,
+    told: ProcFiles,
+    seen: KernelThreads,
 }
 
 /// The kernel's data of the threads, by TID. Empty if there are few threads, or if the kernel does not show them.
-type Seen = Arc<BTreeMap<i32, Thread>>;
+type KernelThreads = Arc<BTreeMap<i32, Thread>>;
 
 /// Mappings of at least this length are searched for guard pages one by one, bytes.
 const LARGE: u64 = 16 << 20;
 
 /// Contents of small files of `/proc`.
-struct Told {
+struct ProcFiles {
     auxv: Vec<u8>,
     exe: Vec<u8>,
     coredump_filter: u32,
@@ -268,8 +262,8 @@ struct Told {
     traits: ProcessTraits,
 }
 
-impl Told {
-    fn read(pid: i32) -> Result<Told, DumpError> {
+impl ProcFiles {
+    fn read(pid: i32) -> Result<ProcFiles, DumpError> {
         let at = |what| move |source| DumpError::Proc { what, pid, source };
         let text = |name| {
             let bytes = proc::read(pid, name).unwrap_or_default();
@@ -283,7 +277,7 @@ impl Told {
         }
         let mut of_system = ProcessTraits::default();
         process_settings::from_outside(pid, &mut of_system);
-        Ok(Told {
+        Ok(ProcFiles {
             auxv: proc::read(pid, "auxv").map_err(at("auxv"))?,
             exe,
             coredump_filter: u32::from_str_radix(&text("coredump_filter"), 16).unwrap_or(0x33),
@@ -312,8 +306,8 @@ pub fn guards(pid: i32, vmas: &[Vma], known: &[Vec<(u64, u64)>; 2]) -> Result<Ve
 }
 
 /// Facts of a frozen process that any thread may read. Its [`Tracee`] belongs to the tracer's thread.
-struct Known {
-    seen: Seen,
+struct ProcessFacts {
+    seen: KernelThreads,
     pid: i32,
     /// TIDs of all threads but the leader.
     tids: Vec<i32>,
@@ -334,7 +328,7 @@ fn read_outsides(
     // counts only for a single process.
     let is_alone = tracees.len() == 1;
     let by_tid = |all: Vec<Thread>| Arc::new(all.into_iter().map(|thread| (thread.tid, thread)).collect());
-    let known = |(tracee, seen): (&&mut Tracee, Option<Vec<Thread>>)| Known {
+    let known = |(tracee, seen): (&&mut Tracee, Option<Vec<Thread>>)| ProcessFacts {
         seen: seen.map(by_tid).unwrap_or_default(),
         pid: tracee.pid(),
         tids: (1..tracee.thread_count()).map(|i| tracee.tid(i)).collect(),
@@ -342,14 +336,14 @@ fn read_outsides(
         maps: tracee.maps_at_freeze().filter(|_| is_alone).map(<[u8]>::to_vec),
         guards,
     };
-    let known: Vec<Known> = tracees.iter().zip(seen).map(known).collect();
+    let known: Vec<ProcessFacts> = tracees.iter().zip(seen).map(known).collect();
     let places: Vec<usize> = (0..known.len()).collect();
     let read = |at: usize| read_outside(&known[at], family);
-    spread::over_processes(&places, read).into_iter().collect()
+    parallel::over_processes(&places, read).into_iter().collect()
 }
 
 /// Reads one process from outside. With many threads, memory is read at the same time as the rest.
-fn read_outside(known: &Known, family: &Family) -> Result<Outside, DumpError> {
+fn read_outside(known: &ProcessFacts, family: &Family) -> Result<Outside, DumpError> {
     let (pid, tids) = (known.pid, known.tids.as_slice());
     const MANY: usize = 16;
     let seen = known.seen.clone();
@@ -386,7 +380,7 @@ fn read_outside(known: &Known, family: &Family) -> Result<Outside, DumpError> {
     let others = || {
         let files = inspect::files::read(pid, family);
         let files = files.map_err(|source| DumpError::Proc { what: "fd", pid, source })?;
-        Ok::<_, DumpError>((creds(), files, Told::read(pid)?))
+        Ok::<_, DumpError>((creds(), files, ProcFiles::read(pid)?))
     };
     // A single process does not share the CPUs with readers of its family.
     let (memory, others) = match known.maps.is_some() || tids.len() >= MANY {
@@ -405,7 +399,7 @@ fn status(pid: i32) -> Result<Status, DumpError> {
     Status::read(pid).map_err(|source| DumpError::Proc { what: "status", pid, source })
 }
 
-fn read_mm(inside: &Inside<'_>, stat: &Stat, vmas: Vec<Vma>, told: Told) -> Result<MmImage, DumpError> {
+fn read_mm(inside: &Inside<'_>, stat: &Stat, vmas: Vec<Vma>, told: ProcFiles) -> Result<MmImage, DumpError> {
     let pid = inside.pid();
     let number = |n| stat.number(n).ok_or(DumpError::Strange { what: "stat", pid });
     // proc_pid_stat(5): the order of `struct prctl_mm_map` (linux/prctl.h).
@@ -440,7 +434,7 @@ fn read_mm(inside: &Inside<'_>, stat: &Stat, vmas: Vec<Vma>, told: Told) -> Resu
 /// Whether a path is the file or directory that a link of a process leads to.
 fn leads_there(pid: i32, link: &str, path: &[u8]) -> bool {
     let found = std::fs::metadata(format!("/proc/{pid}/{link}"));
-    found.is_ok_and(|found| inspect::mappings::named_lately(pid, path, found.dev(), found.ino()))
+    found.is_ok_and(|found| inspect::file_names::named_lately(pid, path, found.dev(), found.ino()))
 }
 
 fn read_fs(pid: i32, status: &Status) -> Result<FsImage, DumpError> {
@@ -464,10 +458,10 @@ fn read_fs(pid: i32, status: &Status) -> Result<FsImage, DumpError> {
 }
 
 /// Reads working directories of threads that have their own.
-fn read_apart(
+fn read_unshared(
     inside: &Inside<'_>,
     leaders: &FsImage,
-    seen: &Seen,
+    seen: &KernelThreads,
     threads: &mut [ThreadImage],
 ) -> Result<(), DumpError> {
     let leader = inside.pid();
@@ -501,7 +495,7 @@ fn read_creds(pid: i32, status: &Status, securebits: u32) -> Result<CredsImage, 
     found.ok_or(DumpError::Strange { what: "status (ids, capabilities)", pid })
 }
 
-fn read_misc(inside: &Inside<'_>, told: &Told) -> Result<MiscImage, DumpError> {
+fn read_misc(inside: &Inside<'_>, told: &ProcFiles) -> Result<MiscImage, DumpError> {
     let pid = inside.pid();
     let uname = nix::sys::utsname::uname().map_err(|errno| DumpError::Proc {
         what: "uname",
@@ -592,7 +586,7 @@ fn read_thread(
         creds: None,
         seccomp_mode: asked.seccomp_mode,
         seccomp_filters: Vec::new(),
-        apart: ApartImage::default(),
+        apart: UnsharedImage::default(),
         traits: asked.traits.clone(),
     })
 }
@@ -610,4 +604,9 @@ fn pending(tid: i32, shared: bool) -> Result<Vec<Vec<u8>>, DumpError> {
         out.extend(batch.iter().map(|info| info.to_vec()));
     }
     Ok(out)
+}
+
+/// Takes the next reply. There is one for each question.
+fn next(replies: &mut impl Iterator<Item = Reply>) -> Reply {
+    replies.next().expect("as many replies as questions, or must_each fails")
 }

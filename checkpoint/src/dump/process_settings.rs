@@ -1,8 +1,8 @@
 //! Reads settings of processes and threads, most of which only the process itself can ask for
 //! ([`crate::image::process_settings`]).
 
-use super::DumpError;
-use super::inside::next;
+use super::{DumpError, next};
+use crate::bytes::u64_at;
 use crate::image::process_settings::{
     MAX_NODE, MAX_POLICIES, NODE_WORDS, PolicyImage, ProcessTraits, ThreadTraits,
 };
@@ -66,7 +66,7 @@ pub fn process(replies: &mut impl Iterator<Item = Reply>) -> ProcessTraits {
     let mut value = || next(replies).value;
     let (mdwe, memory_merge, ldt) = (value().max(0) as u32, value() == 1, value());
     let extended = next(replies);
-    let extended_states = if extended.value == 0 { word(extended.answer(0)) } else { 0 };
+    let extended_states = if extended.value == 0 { u64_at(extended.answer(0), 0) } else { 0 };
     ProcessTraits { mdwe, memory_merge, has_ldt: ldt > 0, extended_states, ..ProcessTraits::default() }
 }
 
@@ -77,7 +77,7 @@ pub fn thread(replies: &mut impl Iterator<Item = Reply>) -> (ThreadTraits, bool)
     let policy =
         if policy.value == 0 { policy_of(policy.answer(0), policy.answer(1)) } else { Default::default() };
     let tsc = next(replies);
-    let tsc_faults = tsc.value == 0 && word(tsc.answer(0)) as i32 == libc::PR_TSC_SIGSEGV;
+    let tsc_faults = tsc.value == 0 && u64_at(tsc.answer(0), 0) as i32 == libc::PR_TSC_SIGSEGV;
     let mut value = || next(replies).value;
     let cpuid_faults = value() == 0;
     let memory_failure = u8::try_from(value()).unwrap_or(libc::PR_MCE_KILL_DEFAULT as u8);
@@ -98,8 +98,8 @@ pub fn thread(replies: &mut impl Iterator<Item = Reply>) -> (ThreadTraits, bool)
 
 fn policy_of(mode: &[u8], nodes: &[u8]) -> PolicyImage {
     let mut words = [0; NODE_WORDS];
-    words.iter_mut().zip(nodes.chunks_exact(8)).for_each(|(to, from)| *to = word(from));
-    PolicyImage { mode: word(mode) as u32, nodes: words }
+    words.iter_mut().zip(nodes.chunks_exact(8)).for_each(|(to, from)| *to = u64_at(from, 0));
+    PolicyImage { mode: u64_at(mode, 0) as u32, nodes: words }
 }
 
 /// Mappings that can have a memory policy.
@@ -128,7 +128,7 @@ pub fn policies(
 ) -> Result<Vec<(u64, u64, PolicyImage)>, DumpError> {
     let others: Vec<&Vma> = with_policies(vmas)
         .zip(modes)
-        .filter(|(_, reply)| reply.value == 0 && (word(reply.answer(0)) != 0 || leaders.mode != 0))
+        .filter(|(_, reply)| reply.value == 0 && (u64_at(reply.answer(0), 0) != 0 || leaders.mode != 0))
         .map(|(vma, _)| vma)
         .take(MAX_POLICIES)
         .collect();
@@ -174,8 +174,4 @@ pub fn from_outside(pid: i32, traits: &mut ProcessTraits) {
     // "/autogroup-N nice M".
     traits.session_nice =
         text("autogroup").rsplit(' ').next().and_then(|nice| nice.parse().ok()).unwrap_or(0);
-}
-
-fn word(bytes: &[u8]) -> u64 {
-    u64::from_le_bytes(bytes[..8].try_into().expect("eight bytes"))
 }

@@ -3,12 +3,12 @@
 //! A frozen process makes no more children, so going down from the root finds all descendants. A child that ends on
 //! the way stays a zombie, because its parent is already frozen.
 
+use super::memory::{aio, write_back};
 use super::pipes::read_pipe;
 use super::sockets::backlog::{Backlog, Waiting};
 use super::sockets::moving::Passed;
 use super::sockets::{self, Connections, InFlight};
-use super::{DumpError, Run, Waits, for_each_run, for_each_run_of_child, read_states_of};
-use super::{aio, reports, terminals, write_back};
+use super::{DumpError, Run, Waits, for_each_run, for_each_run_of_child, read_states_of, reports, terminals};
 use crate::image::inherited::outside;
 use crate::image::reports::ReportImage;
 use crate::image::shares::SharesImage;
@@ -117,8 +117,8 @@ impl FrozenTree {
         self.members.iter().map(|member| member.tracee.pid()).collect()
     }
 
-    /// The number under which `/proc` shows a frozen process ([`proc::face`]). `None`: it is not among these.
-    pub fn face_of(&self, process: i32) -> Option<i32> {
+    /// The number under which `/proc` shows a frozen process ([`proc::live_tid`]). `None`: it is not among these.
+    pub fn live_tid_of(&self, process: i32) -> Option<i32> {
         self.tracees().find(|tracee| tracee.process() == process).map(Tracee::pid)
     }
 
@@ -142,7 +142,7 @@ impl FrozenTree {
         self.others = others;
     }
 
-    /// Takes all pipes of the processes for their own, as those in a house are. No other process is looked at for them.
+    /// Takes all pipes of the processes for their own, as those in a sandbox are. No other process is looked at for them.
     pub fn own_all_pipes(&mut self) {
         self.owns_pipes = true;
     }
@@ -239,7 +239,7 @@ impl FrozenTree {
         let processes = self.members.iter().map(|member| member.tracee.process());
         let numbers = processes.zip(family.iter().copied()).zip(images.iter().map(|image| image.pid));
         let inside: BTreeMap<i32, i32> =
-            numbers.flat_map(|((process, face), pid)| [(process, pid), (face, pid)]).collect();
+            numbers.flat_map(|((process, live_tid), pid)| [(process, pid), (live_tid, pid)]).collect();
         let inside = |pid: i32| inside.get(&pid).copied().unwrap_or(0);
         for (image, shares) in images.iter_mut().zip(shares::of_family(family)) {
             image.ppid = inside(image.ppid);
@@ -251,14 +251,14 @@ impl FrozenTree {
             };
         }
         for (image, member) in images.iter_mut().zip(&self.members) {
-            let faces = |pid: i32| (pid != 0 && pid != member.tracee.process()).then(|| inside(pid));
+            let live_tids = |pid: i32| (pid != 0 && pid != member.tracee.process()).then(|| inside(pid));
             let files = image.files.files.iter_mut();
             let targets = files.filter_map(|file| match &mut file.kind {
                 FileKind::Epoll { targets } => Some(targets),
                 _ => None,
             });
             for target in targets.flatten() {
-                target.at.0 = faces(target.at.0).filter(|&pid| pid != 0).unwrap_or(target.at.0);
+                target.at.0 = live_tids(target.at.0).filter(|&pid| pid != 0).unwrap_or(target.at.0);
             }
         }
         share_memory(&mut images);
@@ -395,7 +395,7 @@ fn living(pid: i32, freezer: &mut Freezer<'_>) -> Result<Option<Tracee>, TraceeE
     }
     let frozen = match freezer(pid) {
         // The leader has just ended, and other threads live on.
-        Err(TraceeError::Died { .. }) if proc::face(pid) != pid => freezer(pid),
+        Err(TraceeError::Died { .. }) if proc::live_tid(pid) != pid => freezer(pid),
         other => other,
     };
     match frozen {

@@ -17,7 +17,7 @@
 //! If a thread has run between the two looks, as its count of context switches shows, it may have begun a new wait.
 //! The thread then gets the whole time-out, as does every thread if the files cannot be read.
 
-use crate::inspect::spread;
+use crate::inspect::parallel;
 use crate::tracee::{Tracee, TraceeError, restart};
 use linux::bpf::{sleepers, threads};
 use linux::proc;
@@ -313,7 +313,7 @@ fn calls_of(pids: &[i32]) -> Vec<InCall> {
             None => others.extend(proc::tids(pid).unwrap_or_default().into_iter().map(|tid| (pid, tid))),
         }
     }
-    let calls = spread::over(&others, |(pid, tid)| call_of(pid, tid));
+    let calls = parallel::over(&others, |(pid, tid)| call_of(pid, tid));
     found
         .extend(others.into_iter().zip(calls).filter_map(|((pid, tid), regs)| Some((pid, tid, regs?, None))));
     found

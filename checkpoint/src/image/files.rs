@@ -12,7 +12,7 @@ pub struct FilesImage {
     pub fds: Vec<FdImage>,
     /// Open file descriptions, each once.
     pub files: Vec<OpenFile>,
-    /// Contents of the internal pipes; empty where the embedder keeps the pipes themselves.
+    /// Contents of the internal pipes; empty where the caller keeps the pipes themselves.
     pub pipes: Vec<PipeImage>,
     /// Sockets of all processes of the image. Only the first process' image has them.
     pub sockets: Vec<SocketImage>,
@@ -254,10 +254,10 @@ pub enum FileKind {
         /// Description of the socket, for the message of a command that does not carry it.
         what: String,
     },
-    /// A file that the embedder holds under this handle. In migd, home's files stay open at home while the guest is
+    /// A file that the caller holds under this handle. In migd, home's files stay open at home while the guest is
     /// away.
     Foreign {
-        /// The embedder's own number for it.
+        /// The caller's own number for it.
         handle: u64,
     },
     /// Any other file: always a blocker.

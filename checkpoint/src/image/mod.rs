@@ -160,7 +160,7 @@ pub struct ThreadImage {
     /// Its filters, oldest first: indices into [`SeccompImage::filters`].
     pub seccomp_filters: Vec<u32>,
     /// Resources that the thread does not share with its process.
-    pub apart: shares::ApartImage,
+    pub apart: shares::UnsharedImage,
     /// Other settings of the thread.
     pub traits: process_settings::ThreadTraits,
 }

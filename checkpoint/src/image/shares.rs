@@ -36,7 +36,7 @@ impl SharesImage {
 /// Differences between a thread and the rest of its process: resources of its own (unshare(2)), and a leader that has
 /// ended.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ApartImage {
+pub struct UnsharedImage {
     /// Working directory, root and umask, where they differ from the leader's.
     pub fs: Option<super::FsImage>,
     /// The earlier thread with which this one shares them; 0: none, or they are the leader's.

@@ -3,7 +3,7 @@
 //! Only instructions count that programs use and that fault where they are missing. Features that only the kernel
 //! uses, a hypervisor's marks, and hints that do nothing on older CPUs (`hle`, prefetches, speed of string moves) are
 //! no reason to refuse. Protection keys are none either: who uses them has allocated some, which the image tells
-//! (`restore/pkeys.rs`).
+//! (`restore/memory/pkeys.rs`).
 
 use super::Blocker;
 use crate::image::cpu::CpuImage;

@@ -4,42 +4,27 @@
 //! appears between the two is therefore refused by name as well.
 
 mod advice;
-mod aio;
 pub mod cpu;
-pub mod family;
-pub mod files;
-mod homed_segments;
-pub mod limits;
-pub mod locks;
-pub mod mapped_files;
-pub mod mappings;
-pub mod marks;
-pub mod nameless;
-pub mod objects;
-pub mod owners;
-pub mod pipes;
-mod plain_files;
-pub mod proc_files;
-pub mod process_settings;
-pub mod relations;
-pub mod semaphores;
-pub mod shared_epolls;
-pub mod shares;
+mod descriptors;
+mod memory;
+mod processes;
 pub mod sockets;
-pub(crate) mod spread;
-pub mod terminals;
-pub mod timers;
-pub mod tree;
-pub mod urings;
-pub mod watches;
 
 pub use advice::advice;
+pub(crate) use descriptors::file_names;
+pub use descriptors::{
+    files, locks, marks, nameless, pipes, proc_files, shared_epolls, terminals, timers, urings, watches,
+};
+pub use memory::{mapped_files, mappings, objects, semaphores};
+pub(crate) use processes::parallel;
+pub use processes::{family, limits, owners, process_settings, relations, shares, tree};
 
 use crate::image::{FileKind, FilesImage, LockKind, OpenFile, ProcessImage, Vma};
-use family::Family;
 use linux::bpf::threads;
 use linux::proc::status::Status;
 use linux::{proc, vm_flags};
+use processes::aio;
+use processes::family::Family;
 use std::borrow::Cow;
 use std::fmt;
 use std::io;
@@ -72,7 +57,7 @@ impl fmt::Display for Blocker {
 }
 
 /// Asks the file systems about the open files of processes that are about to be frozen. An answer from another node
-/// takes longer than everything else that is read of a process, and is believed for a moment.
+/// takes longer than everything else that is read of a process, and is cached for a moment.
 pub fn ask_ahead(pids: &[i32]) {
     let family = Family::of(pids.to_vec());
     for &pid in pids {
@@ -233,14 +218,14 @@ fn inspect_family(
     // The root was read first, by itself.
     found.extend(family.map(1, look).into_iter().flatten());
     let tables: Vec<(i32, &FilesImage)> =
-        found.iter().map(|(pid, one)| (proc::face(*pid), &one.files)).collect();
+        found.iter().map(|(pid, one)| (proc::live_tid(*pid), &one.files)).collect();
     let mut of_terminals = terminals::blockers(&tables, family);
     if rules == Rules::Standalone {
         of_terminals.extend(terminals::strangers(&tables));
     }
     for (pid, blocker) in sockets::blockers(&tables, family, rules).into_iter().chain(of_terminals) {
         if let Some((_, inventory)) =
-            found.iter_mut().find(|(other, _)| *other == pid || proc::face(*other) == pid)
+            found.iter_mut().find(|(other, _)| *other == pid || proc::live_tid(*other) == pid)
         {
             inventory.blockers.push(blocker);
         }
@@ -294,24 +279,24 @@ fn inspect_prepared(
     if let Some(whole) = tree::not_a_program(pid, &status, rules) {
         return Ok(Inventory::of_nothing(whole));
     }
-    let face = proc::face(pid);
+    let live_tid = proc::live_tid(pid);
     let mut blockers = Vec::new();
-    let vmas = if whole { mappings::read(face) } else { mappings::read_quickly(face) };
+    let vmas = if whole { mappings::read(live_tid) } else { mappings::read_quickly(live_tid) };
     let mut vmas = vmas.map_err(io)?;
     // Only the flags tell a semaphore, or a file whose other writers count.
     let is_written = |vma: &Vma| vma.shared && vma.prot & libc::PROT_WRITE as u32 != 0;
     if !whole && rules == Rules::Homed && vmas.iter().any(is_written) {
-        vmas = mappings::read(face).map_err(io)?;
+        vmas = mappings::read(live_tid).map_err(io)?;
     }
-    mappings::forget_tracking(face, &mut vmas);
-    let files = files::read(face, family).map_err(io)?;
+    mappings::forget_tracking(live_tid, &mut vmas);
+    let files = files::read(live_tid, family).map_err(io)?;
     let seen = threads::of_many(pid);
     tree::relatives(pid, &status, seen.as_deref(), family, rules, &mut blockers);
-    tree::surroundings(face, family, rules, &mut blockers);
+    tree::surroundings(live_tid, family, rules, &mut blockers);
     process_settings::outside(&status, &mut blockers);
-    limits::blockers(face, &status, &mut blockers);
+    limits::blockers(live_tid, &status, &mut blockers);
     tree::threads(pid, &status, seen, rules, &mut blockers);
-    timers::blockers(face, family, &mut blockers);
+    timers::blockers(live_tid, family, &mut blockers);
     mappings::blockers(&vmas, rules, &mut blockers);
     // A move can leave semaphores at home, and asks `shared_outside` about those that go along.
     let may_stay = |vma: &Vma| rules == Rules::Homed && semaphores::file_of(vma).is_some();
@@ -319,19 +304,19 @@ fn inspect_prepared(
         true => vmas.iter().filter(|vma| !may_stay(vma)).cloned().collect(),
         false => Cow::Borrowed(&vmas),
     };
-    objects::blockers(face, family, &carried, rules, &mut blockers);
+    objects::blockers(live_tid, family, &carried, rules, &mut blockers);
     file_blockers(&files, rules, &mut blockers);
     blockers.extend(urings::blockers(&files, &vmas));
     locks::blockers(&files, rules, &mut blockers);
-    nameless::blockers(face, family, &files, rules, &mut blockers);
+    nameless::blockers(live_tid, family, &files, rules, &mut blockers);
     if rules == Rules::Homed {
-        mapped_files::blockers(face, family, &carried, &mut blockers);
+        mapped_files::blockers(live_tid, family, &carried, &mut blockers);
         blockers.extend(proc_files::blockers(&files, pid));
-        blockers.extend(urings::lack_of_room(face, &files));
+        blockers.extend(urings::lack_of_room(live_tid, &files));
     }
     if rules == Rules::Standalone {
-        aio::blockers(face, &vmas, &mut blockers);
-        locks::of_others(face, family, &files, &mut blockers);
+        aio::blockers(live_tid, &vmas, &mut blockers);
+        locks::of_others(live_tid, family, &files, &mut blockers);
     }
     owners::outside(family, &files, rules, &mut blockers);
     // A process that ended meanwhile has no memory and no descriptor table, like every thread of the kernel. kcmp(2)
@@ -339,7 +324,7 @@ fn inspect_prepared(
     if let Some(whole) = tree::not_a_program(pid, &Status::read(pid).map_err(io)?, rules) {
         return Ok(Inventory::of_nothing(whole));
     }
-    let bytes = if whole { mappings::occupied_bytes(face, &vmas) } else { 0 };
+    let bytes = if whole { mappings::occupied_bytes(live_tid, &vmas) } else { 0 };
     let threads = status.decimal("Threads").unwrap_or(1) as usize;
     Ok(Inventory { bytes, vmas, files, threads, blockers })
 }

@@ -3,7 +3,7 @@
 //! A userfaultfd belongs to the memory of the process that calls userfaultfd(2), so it cannot be made from outside.
 //! One thread of the process makes the call, for which it is stopped for some 100 µs. We take a copy of the
 //! descriptor (pidfd_getfd(2)), and the process closes its own. The other threads run on. If one of them forks in
-//! between, the child has the descriptor too, and is made to close it ([`Stray`]).
+//! between, the child has the descriptor too, and is made to close it ([`InheritedFd`]).
 
 use super::LiveError;
 use crate::inspect::tree;
@@ -29,7 +29,7 @@ const GENERATIONS: usize = 4;
 
 /// The descriptor number under which children may have a copy of the userfaultfd.
 #[derive(Debug)]
-pub struct Stray {
+pub struct InheritedFd {
     number: i32,
     /// Forks may have been under way. A child becomes visible only when its memory has been copied, so children are
     /// searched until this time.
@@ -37,9 +37,9 @@ pub struct Stray {
 }
 
 /// Makes a userfaultfd for the memory of a process.
-pub fn attach(pid: i32) -> Result<(Tracking, Option<Stray>), LiveError> {
-    let face = proc::face(pid);
-    let tids = proc::tids(face).map_err(LiveError::proc("threads", pid))?;
+pub fn attach(pid: i32) -> Result<(Tracking, Option<InheritedFd>), LiveError> {
+    let live_tid = proc::live_tid(pid);
+    let tids = proc::tids(live_tid).map_err(LiveError::proc("threads", pid))?;
     let mut refused = LiveError::Ended { pid };
     let tried: Vec<i32> =
         in_order(&tids).into_iter().filter(|&tid| !proc::is_io_worker(tid)).take(TRIES).collect();
@@ -48,14 +48,14 @@ pub fn attach(pid: i32) -> Result<(Tracking, Option<Stray>), LiveError> {
         if n >= tried.len() && (!waits || begun.elapsed() > PATIENCE) {
             break;
         }
-        match take_from(face, tid) {
+        match take_from(live_tid, tid) {
             Ok((uffd, number)) => {
                 let set_up = Tracking::with(uffd);
                 let what = "write protection by userfaultfd";
                 let tracking = set_up.map_err(|errno| LiveError::Unsupported { what, errno })?;
                 // Threads that existed before, or that this thread had made until it was stopped, may fork.
-                let has_others = tids.len() > 1 || proc::thread_count(face) > 1;
-                let stray = has_others.then(|| Stray { number, until: Instant::now() + FORK_LIMIT });
+                let has_others = tids.len() > 1 || proc::thread_count(live_tid) > 1;
+                let stray = has_others.then(|| InheritedFd { number, until: Instant::now() + FORK_LIMIT });
                 return Ok((tracking, stray));
             }
             // Another thread may be free.
@@ -109,9 +109,9 @@ fn call(tracee: &mut Tracee, operation: &'static str, nr: i64, argument: u64) ->
     }
 }
 
-impl Stray {
+impl InheritedFd {
     /// Closes the descriptor in children that have a copy. Returns `None` when no more such children can appear.
-    pub fn sweep(self, pid: i32, tracking: &Tracking) -> Option<Stray> {
+    pub fn sweep(self, pid: i32, tracking: &Tracking) -> Option<InheritedFd> {
         self.sweep_below(pid, tracking, GENERATIONS);
         (Instant::now() < self.until).then_some(self)
     }
@@ -134,7 +134,7 @@ impl Stray {
 }
 
 fn close_in(pid: i32, number: i32) -> Result<(), TraceeError> {
-    let mut tracee = Tracee::hold_one(pid, proc::face(pid))?;
+    let mut tracee = Tracee::hold_one(pid, proc::live_tid(pid))?;
     call(&mut tracee, "close", libc::SYS_close, number as u64)?;
     tracee.thaw()
 }
@@ -153,7 +153,7 @@ mod tests {
         let pid = child.id() as i32;
         let target = || proc::link(pid, "fd/0").ok();
         assert_eq!(target().as_deref(), Some(&b"anon_inode:[userfaultfd]"[..]));
-        let stray = |until| Stray { number: 0, until };
+        let stray = |until| InheritedFd { number: 0, until };
         let later = Instant::now() + Duration::from_secs(600);
         // A child keeps the userfaultfd of another process' memory.
         if let Ok(other) = Tracking::of_this_process() {

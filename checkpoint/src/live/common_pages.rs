@@ -4,12 +4,12 @@
 //! contents do not change. If the parent's page is still armed, the target has got these contents since.
 
 use crate::ranges::Ranges;
+use linux::mapping::PAGE;
 use linux::proc;
 use std::fs::File;
 use std::io;
 use std::os::unix::fs::FileExt;
 
-const PAGE: u64 = 4096;
 /// Largest number of entries that are read at a time.
 const BATCH: u64 = 4096;
 
@@ -24,7 +24,7 @@ impl Parent {
     /// `given`: ranges of the parent's memory whose contents the target has. Of a page that was written since, it may
     /// have older contents.
     pub fn of(pid: i32, parent: i32, given: Ranges) -> io::Result<Parent> {
-        let open = |pid: i32| File::open(format!("/proc/{}/pagemap", proc::face(pid)));
+        let open = |pid: i32| File::open(format!("/proc/{}/pagemap", proc::live_tid(pid)));
         Ok(Parent { tables: [open(pid)?, open(parent)?], given })
     }
 

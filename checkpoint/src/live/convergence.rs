@@ -4,9 +4,9 @@
 //! the end of a round predict the freeze. If the rest may come later (post-copy), a round has to be worth its cost:
 //! each page that is sent again takes CPU time from the process.
 
+use linux::mapping::PAGE;
 use std::time::Duration;
 
-const PAGE: u64 = 4096;
 /// Fewer pages than the smallest program brings into a freeze if it is copied whole.
 const PAGES_OF_A_NEWCOMER: u64 = 64;
 

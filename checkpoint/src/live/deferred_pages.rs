@@ -3,12 +3,11 @@
 use super::mapping_kind::{Kind, can_come_late, kind};
 use crate::image::Vma;
 use crate::page_set::PageSet;
-
-const PAGE: u64 = 4096;
+use linux::mapping::PAGE;
 
 /// Pages that are left behind for post-copy: the target gets them when it needs them.
 #[derive(Debug, Default)]
-pub struct Later {
+pub struct DeferredPages {
     /// Pages that are not to be left behind: starts, in rising order.
     hot: Vec<u64>,
     pages: PageSet,
@@ -21,7 +20,7 @@ pub(super) fn is_readable(vma: &Vma) -> bool {
     vma.prot & libc::PROT_READ as u32 != 0
 }
 
-impl Later {
+impl DeferredPages {
     /// Forgets all pages: the process runs another program.
     pub(super) fn forget(&mut self) {
         self.pages = PageSet::default();
@@ -109,7 +108,7 @@ mod tests {
 
     #[test]
     fn pages_of_a_stack_that_were_left_behind_are_sent_after_all() {
-        let mut later = Later::default();
+        let mut later = DeferredPages::default();
         later.leave((0x1000, 0x4000), &mut Vec::new(), &mut Vec::new());
         let mut vmas = proc::maps::parse(b"1000-2000 rw-p 0 00:00 0 \n2000-4000 rw-p 0 00:00 0 \n");
         vmas[1].flags |= crate::image::VmaFlags::GROWSDOWN;
@@ -120,7 +119,7 @@ mod tests {
 
     #[test]
     fn what_is_left_behind_is_not_hot() {
-        let mut later = Later { hot: vec![0x2000, 0x3000, 0x9000], ..Later::default() };
+        let mut later = DeferredPages { hot: vec![0x2000, 0x3000, 0x9000], ..DeferredPages::default() };
         let (mut fresh, mut hot) = (Vec::new(), Vec::new());
         later.leave((0x1000, 0x6000), &mut fresh, &mut hot);
         later.leave((0x5000, 0x7000), &mut fresh, &mut hot);

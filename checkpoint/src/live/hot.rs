@@ -1,8 +1,8 @@
 //! Pages that a process needs at once when it goes on. Post-copy does not leave them behind.
 
 use crate::image::{ProcessImage, ThreadImage};
+use linux::mapping::PAGE;
 
-const PAGE: u64 = 4096;
 /// Bytes around the stack pointer that are hot. The next calls use the stack below it, and return addresses lie above
 /// it.
 const BELOW: u64 = 2 * PAGE;

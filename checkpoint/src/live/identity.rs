@@ -15,7 +15,7 @@ use std::time::Duration;
 const AT_RANDOM: u64 = 25;
 /// Number of reads of a process that seems to have no memory, and the time between two of them.
 const LOOKS: u32 = 50;
-const APART: Duration = Duration::from_micros(100);
+const HAS_OWN_TABLE: Duration = Duration::from_micros(100);
 
 /// Identity of a program that a process runs. It stays equal until the process executes another program.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -44,7 +44,7 @@ impl Identity {
     /// Whether pages of the process may also belong to its parent or its children. A process shares pages with its
     /// parent if it has not executed a program since its birth.
     pub fn may_share(&self, pid: i32) -> bool {
-        let parent = Stat::read(proc::face(pid)).ok().and_then(|stat| stat.number(4)).unwrap_or(0) as i32;
+        let parent = Stat::read(proc::live_tid(pid)).ok().and_then(|stat| stat.number(4)).unwrap_or(0) as i32;
         !tree::children(pid).is_empty()
             || parent > 1 && Identity::of(parent).is_ok_and(|theirs| theirs == *self)
     }
@@ -60,13 +60,13 @@ pub fn is_copy_of(pid: i32, parent: i32) -> bool {
 /// read again.
 pub fn read(pid: i32, name: &'static str) -> Result<Vec<u8>, LiveError> {
     for _ in 0..LOOKS {
-        match proc::read(proc::face(pid), name).map_err(LiveError::proc(name, pid)) {
+        match proc::read(proc::live_tid(pid), name).map_err(LiveError::proc(name, pid)) {
             Ok(bytes) if !bytes.is_empty() => return Ok(bytes),
             Ok(_) | Err(LiveError::Ended { .. }) if lives(pid) => {}
             Ok(_) => break,
             Err(error) => return Err(error),
         }
-        std::thread::sleep(APART);
+        std::thread::sleep(HAS_OWN_TABLE);
     }
     Err(LiveError::Ended { pid })
 }

@@ -13,6 +13,7 @@
 
 use crate::tracee::{Tracee, TraceeError};
 use linux::bpf::threads;
+use linux::mapping::PAGE;
 use linux::proc::{self, Dir};
 use linux::process_vm;
 
@@ -20,37 +21,36 @@ use linux::process_vm;
 const LOOKS: u32 = 4;
 /// Number of times that a thread is stopped, or found waiting.
 const STOPS: u32 = 20;
-const PAGE: u64 = 4096;
 
 /// The buffers of reads that are under way, as ranges of whole pages. The buffer of a thread's last read may be among
 /// them.
 pub fn ranges(pid: i32) -> Vec<(u64, u64)> {
-    let face = proc::face(pid);
-    let mut tids = proc::tids(face).unwrap_or_default();
-    let Ok(tasks) = Dir::open(face, "task") else { return Vec::new() };
+    let live_tid = proc::live_tid(pid);
+    let mut tids = proc::tids(live_tid).unwrap_or_default();
+    let Ok(tasks) = Dir::open(live_tid, "task") else { return Vec::new() };
     let mut found =
         process_vm::writes_under_way().into_iter().filter_map(|(at, length)| pages(at, length)).collect();
     for _ in 0..LOOKS {
-        tids.retain(|tid| note(waits_in(&tasks, *tid), face, &mut found));
+        tids.retain(|tid| note(waits_in(&tasks, *tid), live_tid, &mut found));
         if tids.is_empty() {
             return found;
         }
         let Some(all) = threads::look(pid) else { break };
         tids.retain(|tid| {
             let call = all.iter().find(|thread| thread.tid == *tid).map(threads::Thread::last_call);
-            note(call, face, &mut found)
+            note(call, live_tid, &mut found)
         });
     }
     for tid in tids {
         for _ in 0..STOPS {
             // A thread that cannot be stopped waits in a call, and `/proc` tells in which one.
-            let call = match Tracee::hold_one(face, tid).and_then(Tracee::thaw) {
+            let call = match Tracee::hold_one(live_tid, tid).and_then(Tracee::thaw) {
                 Err(TraceeError::WontStop { .. }) => waits_in(&tasks, tid),
                 // A thread that could be stopped was between two calls. A thread with another tracer keeps the process
                 // from moving anyway.
                 Ok(()) | Err(_) => break,
             };
-            if !note(call, face, &mut found) {
+            if !note(call, live_tid, &mut found) {
                 break;
             }
         }

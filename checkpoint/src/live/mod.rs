@@ -52,7 +52,7 @@ pub mod stream;
 mod tracker;
 
 pub use common_pages::Parent;
-pub use deferred_pages::Later;
+pub use deferred_pages::DeferredPages;
 pub use error::LiveError;
 pub use identity::{Identity, is_copy_of};
 pub use mapping_kind::Untracked;

@@ -1,12 +1,12 @@
 //! Reads pages of a running process. A page that existed when the tracker found it may be gone when it is read.
 
-use crate::dump::parents::{Frames, Whose};
+use crate::dump::parents::{Frames, PageOwner};
 use crate::tracee::{Memory, TraceeError};
+use linux::mapping::PAGE;
 use linux::process_vm;
 use nix::errno::Errno;
 use std::ops::Deref;
 
-const PAGE: u64 = 4096;
 /// Size of the buffer, bytes: small enough to stay in the CPU's cache.
 const PIECE: usize = 1 << 20;
 /// Size of a whole buffer, bytes. Parts of a long range that begin at a multiple of it are read into a buffer of their
@@ -91,11 +91,11 @@ impl Reader {
         }
         frames.forget();
         // If the owners of the pages are unknown, the pages are read as the process' own: their contents matter most.
-        let parts = frames.split(start, end).unwrap_or_else(|_| vec![(start, end, Whose::Own)]);
+        let parts = frames.split(start, end).unwrap_or_else(|_| vec![(start, end, PageOwner::Own)]);
         for (from, to, whose) in parts {
             match whose {
-                Whose::Own => self.add_own(from, to, each)?,
-                Whose::Common | Whose::Parents => self.read_common(from, to, each)?,
+                PageOwner::Own => self.add_own(from, to, each)?,
+                PageOwner::Common | PageOwner::Parents => self.read_common(from, to, each)?,
             }
         }
         Ok(())

@@ -5,14 +5,14 @@
 //! of the memory into its page table: a page that is not there afterwards was written and dropped again.
 //!
 //! Page tables do not tell everything: a process may have written to the memory, and have ended, have unmapped it, or
-//! not be followed yet. The kernel reports births ([`TaskEvents`]), and the mappings are compared with those of the last
+//! not be followed yet. The kernel reports forks ([`TaskEvents`]), and the mappings are compared with those of the last
 //! look. If anybody may have written unseen, the look says so ([`Seen::is_sure`]), and the caller compares the contents.
 //!
 //! Memory that has a descriptor (memfds, deleted files) may also be changed by write(2), which nothing reports. So the last
 //! look at it is never sure. It is given up when its length changes.
 //!
 //! A page of shared memory is dirty if it is not armed in the page table of each process that maps it. A process may also
-//! write, and end before the next look. The kernel reports births, and mappings are compared with those of the last look.
+//! write, and end before the next look. The kernel reports forks, and mappings are compared with those of the last look.
 //! Where somebody may have written unseen, the source compares digests of all pages with those that it has sent.
 //!
 //! A page that is removed (`MADV_REMOVE`) and read again is zero, and still armed. The shepherd maps the memory too, and
@@ -24,6 +24,7 @@ use crate::image::Vma;
 use crate::image::objects::ObjectKey;
 use crate::inspect::tree;
 use crate::ranges::Ranges;
+use linux::mapping::PAGE;
 use linux::pagemap_scan::Scanner;
 use linux::shared_memory::Unread;
 use linux::task_events::TaskEvents;
@@ -38,7 +39,6 @@ use std::fs::{self, File};
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::thread;
 
-const PAGE: u64 = 4096;
 /// Smaller memory is not worth following, bytes.
 const SMALLEST: u64 = 256 << 10;
 /// Memory from this length on is looked at by several threads, bytes: each process has a page table of it.
@@ -72,8 +72,8 @@ pub struct SharedMemory {
     with_files: bool,
     /// Memory whose length has changed, or that nobody had mapped at a look: pages may have gone unseen since then.
     given_up: BTreeSet<ObjectKey>,
-    /// `None`: the kernel does not report births.
-    births: Option<TaskEvents>,
+    /// `None`: the kernel does not report forks.
+    forks: Option<TaskEvents>,
     /// Processes that may have the memory, and are not followed.
     strangers: BTreeSet<i32>,
     has_begun: bool,
@@ -174,13 +174,13 @@ impl SharedMemory {
     fn has_strangers(&mut self, trackers: &[&mut Tracker], frozen: Option<&[i32]>) -> bool {
         let followed: BTreeSet<i32> = trackers.iter().map(|tracker| tracker.pid()).collect();
         if !std::mem::replace(&mut self.has_begun, true) {
-            self.births = TaskEvents::open().and_then(|events| events.listen(true).map(|()| events)).ok();
-            // Children that were born before the kernel began to report births are found among the descendants.
+            self.forks = TaskEvents::open().and_then(|events| events.listen(true).map(|()| events)).ok();
+            // Children that were born before the kernel began to report forks are found among the descendants.
             let all = followed.iter().flat_map(|&pid| tree::descendants(pid));
             self.strangers.extend(all.filter(|pid| !followed.contains(pid)));
         }
-        let Some(births) = &mut self.births else { return true };
-        let born = births.take();
+        let Some(forks) = &mut self.forks else { return true };
+        let born = forks.take();
         for fork in born.forks {
             if followed.contains(&fork.parent) || self.strangers.contains(&fork.parent) {
                 self.strangers.insert(fork.child);

@@ -4,7 +4,7 @@
 //! follows. It needs no pages of these ranges, and may name them as *same*.
 
 use super::stream::SectionWriter;
-use super::{Change, Contents, Later, LiveError, Parent, Round, Tracker};
+use super::{Change, Contents, DeferredPages, LiveError, Parent, Round, Tracker};
 use crate::image::stream::{Options, StreamError, StreamStats};
 use linux::userfaultfd::Tracking;
 use std::io::{self, Write};
@@ -110,7 +110,7 @@ impl Source {
 
     /// Sends one round while the process runs, without the pages in `later`: post-copy sends them when the process runs
     /// at the target.
-    pub fn round_but(&mut self, out: impl Write, later: &mut Later) -> Result<Sent, SourceError> {
+    pub fn round_but(&mut self, out: impl Write, later: &mut DeferredPages) -> Result<Sent, SourceError> {
         self.send_section(out, false, Some(later), None)
     }
 
@@ -130,7 +130,7 @@ impl Source {
 
     /// Sends the changes that are still missing, without the pages in `later`: post-copy sends them when the process
     /// runs at the target. Until then the caller's frozen process has the only copy of these pages.
-    pub fn last_but(&mut self, out: impl Write, later: &mut Later) -> Result<Sent, SourceError> {
+    pub fn last_but(&mut self, out: impl Write, later: &mut DeferredPages) -> Result<Sent, SourceError> {
         self.send_section(out, true, Some(later), None)
     }
 
@@ -152,7 +152,7 @@ impl Source {
     }
 
     /// Makes the next look, which must be the last, send the pages that were left behind.
-    pub fn recall(&mut self, later: &Later) {
+    pub fn recall(&mut self, later: &DeferredPages) {
         self.tracker.recall(later);
     }
 
@@ -199,7 +199,7 @@ impl Source {
         &mut self,
         mut out: impl Write,
         last: bool,
-        later: Option<&mut Later>,
+        later: Option<&mut DeferredPages>,
         mut carrier: Option<&mut Carrier<'_>>,
     ) -> Result<Sent, SourceError> {
         let begun = Instant::now();

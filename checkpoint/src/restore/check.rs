@@ -1,8 +1,10 @@
 //! Checks an image before anything is touched: it must agree with itself, and this machine must be able to run it.
 
-use super::{RebuildOptions, RestoreError, aio, huge, pkeys, seccomp, xstate};
+use super::memory::{aio, huge, pkeys};
+use super::tasks::{seccomp, xstate};
+use super::{RebuildOptions, RestoreError};
 use crate::image::cpu::CpuImage;
-use crate::image::shares::ApartImage;
+use crate::image::shares::UnsharedImage;
 use crate::image::{Backing, ProcessImage, Vma};
 use crate::inspect::cpu;
 use crate::tracee::Tracee;
@@ -55,7 +57,7 @@ fn check_node_affairs(image: &ProcessImage, options: RebuildOptions) -> Result<(
 fn check_apart(image: &ProcessImage) -> Result<(), RestoreError> {
     let mut own = Vec::new();
     for (at, thread) in image.threads.iter().enumerate() {
-        let ApartImage { fs, fs_with, ended } = &thread.apart;
+        let UnsharedImage { fs, fs_with, ended } = &thread.apart;
         if ended.is_some_and(|status| at > 0 || image.threads.len() < 2 || !libc::WIFEXITED(status)) {
             return Err(RestoreError::Unfit("the image is not consistent: a thread that has ended".into()));
         }

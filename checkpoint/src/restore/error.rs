@@ -1,6 +1,5 @@
 //! Why a restore fails.
 
-use super::huge;
 use crate::tracee::TraceeError;
 
 /// Why a process could not be rebuilt. The task is half-built: it must be thrown away or emptied.
@@ -60,7 +59,7 @@ pub enum RestoreError {
         errno: nix::errno::Errno,
     },
     /// There are too few free huge pages (hugetlb).
-    #[error("{}", huge::explain(*page_shift, *wanted, *free))]
+    #[error("{}", lack_of_huge_pages(*page_shift, *wanted, *free))]
     HugePages {
         /// The pages have 2 to the power of this many bytes.
         page_shift: u8,
@@ -77,5 +76,39 @@ pub enum RestoreError {
 impl RestoreError {
     pub(crate) fn file(what: impl Into<String>, errno: nix::errno::Errno) -> RestoreError {
         RestoreError::File { what: what.into(), source: errno.into() }
+    }
+}
+
+/// Describes a lack of huge pages in words.
+fn lack_of_huge_pages(page_shift: u8, wanted: u64, free: Option<u64>) -> String {
+    let size = match page_shift {
+        30.. => format!("{} GiB", 1u64 << (page_shift - 30).min(33)),
+        20..30 => format!("{} MiB", 1u64 << (page_shift - 20)),
+        _ => format!("{} KiB", 1u64 << page_shift.saturating_sub(10)),
+    };
+    match free {
+        None => format!("it has huge pages of {size}, and this kernel has none of that size"),
+        Some(free) if free < wanted => {
+            format!("it needs {wanted} huge pages of {size}, and {free} are free and not reserved")
+        }
+        // Other processes have taken the pages since, or this control group may not have them.
+        Some(free) => {
+            format!("it needs more huge pages of {size} than it gets; {free} are free and not reserved")
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn words_for_any_number() {
+        for page_shift in 0..=255 {
+            lack_of_huge_pages(page_shift, 1, Some(0));
+        }
+        let words = lack_of_huge_pages(21, 7, Some(2));
+        assert_eq!(words, "it needs 7 huge pages of 2 MiB, and 2 are free and not reserved");
+        assert!(lack_of_huge_pages(30, 1, None).contains("1 GiB, and this kernel has none"));
     }
 }

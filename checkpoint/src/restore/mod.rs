@@ -1,71 +1,45 @@
 //! Rebuilds a process from its image, in a task that stands in the stub.
 //!
 //! [`Rebuild`] serves three ends ([`RebuildOptions`]): an image restored on its own, a guest on a host node, and
-//! a deputy whose guest comes home. The embedder brings the task (with its descriptors and all its threads), the pages,
+//! a deputy whose guest comes home. The caller brings the task (with its descriptors and all its threads), the pages,
 //! and a way to open mapped files. Everything else is here. When [`Rebuild::finish`] returns, the task stands ready;
 //! [`Tracee::release`] lets it run.
 
-mod aio;
-mod allocation;
-pub(crate) mod changes;
 mod check;
-mod child_fds;
-pub mod clocks;
-mod cow;
-mod create_children;
-pub(crate) mod credentials;
-mod cross_process;
+mod cleanup;
+mod descriptors;
+pub mod dry_run;
 mod error;
-pub mod family;
-mod files;
-pub mod foreground;
-mod groups;
-mod huge;
-mod layout;
-pub(crate) mod locks;
-mod mappings;
-pub mod memory_holder;
-pub mod missing;
-mod nameless;
-mod new_threads;
-pub mod numbers;
-pub mod objects;
-mod one_cpu;
+mod family;
+mod memory;
 mod options;
-pub mod pipes;
-pub(crate) mod pkeys;
 pub mod prefill;
-mod process_settings;
-pub mod rehearsal;
-pub mod reports;
-mod seccomp;
 pub mod shell;
-mod signals;
 mod sockets;
 pub mod standalone;
-pub mod table;
-pub mod terminals;
-mod threads;
-mod timers;
-mod traces;
-mod urings;
-mod vdso;
-mod waits;
-mod watches;
-mod xstate;
+mod table;
+mod tasks;
 
-pub(crate) use create_children::finish_off;
+pub use descriptors::files::make_local;
+pub use descriptors::inside::{give_up_replaced, open_by_path, open_inside};
+pub use descriptors::watches::watch_closed;
+pub use descriptors::{numbers, pipes};
 pub use error::RestoreError;
-pub use files::{give_up_replaced, make_local, open_by_path, open_inside};
-pub use layout::{open_program, set_program};
+pub(crate) use family::core_flag::prepare as prepare_core_flag;
+pub(crate) use family::create_children::finish_off;
+pub(crate) use family::locks;
+pub use family::reports;
+pub use memory::layout::{open_program, set_program};
+pub use memory::pkeys::are_here as has_protection_keys;
+pub use memory::vdso::HomeVdso;
+pub use memory::{memory_holder, missing, objects};
 pub use options::{GUEST_CAPABILITIES, RebuildOptions};
-pub use pkeys::are_here as has_protection_keys;
-pub use sockets::backlog;
-pub use sockets::moving::Site;
-pub use sockets::moving::{MovingSockets, Reserved};
-pub use sockets::socket_of;
-pub use vdso::Native as NativeVdso;
-pub use watches::watch_closed;
+pub use sockets::moving::MovingSockets;
+pub use sockets::{Reserved, Site, backlog, socket_of};
+pub(crate) use standalone::changes;
+pub use standalone::foreground;
+pub use tasks::clocks;
+pub(crate) use tasks::credentials;
 
 use crate::image::objects::ObjectKey;
 use crate::image::{Backing, MappedFile, ProcessImage, Vma, VmaFlags};
@@ -73,17 +47,20 @@ use crate::tracee::siginfo::SigInfo;
 use crate::tracee::{Tracee, cpu_clocks, is_continued};
 use check::check_all;
 pub use check::cpu_refusal;
-use cow::Inherited;
-use layout::{Directories, Program};
+use descriptors::{files, urings};
 use linux::process_vm;
 use linux::ptrace::Regs;
-use mappings::Contents;
-use new_threads::Inheritance;
-use pkeys::Keys;
+use memory::cow::{self, Inherited};
+use memory::layout::{self, Directories, Program};
+use memory::mappings::{self, Contents};
+use memory::pkeys::Keys;
+use memory::vdso;
 use prefill::Prefill;
 use std::os::unix::fs::FileExt;
+use tasks::threads::{self, Inheritance};
+use tasks::{new_threads, process_settings, seccomp, signals, timers, waits};
 
-/// Opens the files and objects that a process has mapped. The embedder implements it.
+/// Opens the files and objects that a process has mapped. The caller implements it.
 pub trait FileSource {
     /// Opens files inside the task, each with whether it is to be writable. Gives their descriptor numbers there, which
     /// the caller closes afterwards. By default, the task opens them by their paths and with its own rights.
@@ -92,7 +69,7 @@ pub trait FileSource {
         tracee: &mut Tracee,
         files: &[(&MappedFile, bool)],
     ) -> Result<Vec<i32>, RestoreError> {
-        files::open_by_path(tracee, files)
+        open_by_path(tracee, files)
     }
 
     /// Whether a descriptor from [`Self::open_all_mapped`] is one that the task had before, and that must stay open.
@@ -112,7 +89,7 @@ pub trait FileSource {
         open_inside(tracee, path.as_bytes(), true)
     }
 
-    /// Opens a file as [`Self::take_in`] does, for mappings through which nobody writes to it. An embedder may open it
+    /// Opens a file as [`Self::take_in`] does, for mappings through which nobody writes to it. A caller may open it
     /// only to read: a program that is open for writing cannot be run (ETXTBSY).
     fn take_in_to_read(&mut self, tracee: &mut Tracee, ours: i32) -> Result<i32, RestoreError> {
         self.take_in(tracee, ours)
@@ -196,11 +173,11 @@ impl<'a> Rebuild<'a> {
     pub fn begin_heir(
         tracee: &'a mut Tracee,
         image: &'a ProcessImage,
-        heritage: &prefill::Heritage,
+        inherited_memory: &prefill::InheritedMemory,
         files: &mut dyn FileSource,
         options: RebuildOptions,
     ) -> Result<Rebuild<'a>, RestoreError> {
-        Rebuild::begin_forked(tracee, image, (&heritage.0, None), files, options)
+        Rebuild::begin_forked(tracee, image, (&inherited_memory.0, None), files, options)
     }
 
     /// Begins with a task that has these mappings, and the settings of its parent if that was rebuilt before.

@@ -5,7 +5,7 @@
 //! process.
 
 use super::RestoreError;
-use super::numbers::set_aside;
+use super::descriptors::numbers::set_aside;
 use crate::image::{FilesImage, ZombieImage};
 use linux::fork::{Side, die_of, exit_now, fork};
 use linux::proc::status::Status;

@@ -3,14 +3,14 @@
 //! A file whose other end is elsewhere (a terminal, a pipe to another process) is replaced by a standard stream of the
 //! restoring program, as its own child would have it.
 
-use super::files::{flags_to_open, open_removed_place, set_position};
-use super::numbers::{arrange, copy};
-use super::objects::Objects;
-use super::pipes::Pipes;
+use super::cleanup::Cleanup;
+use super::descriptors::files::{flags_to_open, open_removed_place, set_position};
+use super::descriptors::numbers::{arrange, copy};
+use super::descriptors::pipes::Pipes;
+use super::descriptors::terminals::{self, Terminals};
+use super::memory::objects::Objects;
 use super::sockets::Sockets;
-use super::terminals::Terminals;
-use super::traces::Traces;
-use super::{RestoreError, make_local, terminals};
+use super::{RestoreError, make_local};
 use crate::holder::Held;
 use crate::image::streams::{self, is_stream};
 use crate::image::{FdImage, FileKind, FilesImage, OpenFile, ProcessImage};
@@ -68,7 +68,7 @@ pub fn build(
 }
 
 /// Whether a file refers to another process. The file is given to its owner when that process is there
-/// ([`super::cross_process`]).
+/// ([`super::family::cross_process`]).
 pub(super) fn is_late(file: &OpenFile) -> bool {
     referred(file) != 0
 }
@@ -120,7 +120,7 @@ pub struct SharedFiles {
     /// Pseudo-terminals, which control sessions.
     pub terminals: Terminals,
     /// Names of sockets that were not there before.
-    pub names: Traces,
+    pub names: Cleanup,
     /// The holder that has kept the TCP sockets open. It is to be told when the processes run.
     pub held: Option<Held>,
     /// The descriptors of this program. Dropped, they are closed here.
@@ -135,7 +135,7 @@ pub fn make_shared(images: &[ProcessImage], objects: &Objects) -> Result<SharedF
         Sockets::make(images)?,
         Pipes::make(images.iter().map(|image| (&image.files, image.creds.owner())))?,
     );
-    let mut makers = Makers { sockets, terminals: &terminals, pipes, objects };
+    let mut makers = FileSources { sockets, terminals: &terminals, pipes, objects };
     let mut given = vec![BTreeMap::new(); images.len()];
     let mut known: BTreeMap<u32, i32> = BTreeMap::new();
     let mut own = Vec::new();
@@ -172,14 +172,14 @@ pub fn make_shared(images: &[ProcessImage], objects: &Objects) -> Result<SharedF
 }
 
 /// Sources of open file descriptions.
-struct Makers<'a> {
+struct FileSources<'a> {
     sockets: Sockets<'a>,
     terminals: &'a Terminals,
     pipes: Pipes,
     objects: &'a Objects,
 }
 
-impl Makers<'_> {
+impl FileSources<'_> {
     /// Makes an open file description. `None`: the process that has the file makes it. `must`: it must be made here.
     fn make(&mut self, file: &OpenFile, must: bool) -> Result<Option<i32>, RestoreError> {
         let lacks = |what: &str| RestoreError::Unfit(format!("the image lacks {what}"));

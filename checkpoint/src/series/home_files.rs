@@ -1,16 +1,13 @@
 //! The files of a guest as they are at its home. Its image names them by handles, which end with the job. With these names
 //! the image can be restored on its own.
 
-use super::part::Head;
 use crate::image::marks::FileMark;
 use crate::image::objects::{ObjectImage, ObjectKind};
-use crate::image::stream::StreamError;
 use crate::image::{Backing, FileKind, FilesImage, OpenFile, PipeImage, ProcessImage};
 use crate::inspect::objects::is_temporary;
 use crate::inspect::pipes::identity;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
-use std::io::Write;
 
 /// See the module.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -63,17 +60,6 @@ pub struct MappedAtHome {
 }
 
 impl HomeFiles {
-    /// Adds the files to a part that is finished.
-    pub fn append_to(mut self, part: &mut dyn Write) -> Result<(), StreamError> {
-        let (pipes, nameless) = (std::mem::take(&mut self.pipes), std::mem::take(&mut self.nameless));
-        Head::HomeFiles(self).write(part)?;
-        let pipes = (!pipes.is_empty()).then_some(Head::HomePipes(pipes));
-        pipes
-            .into_iter()
-            .chain(nameless.into_iter().map(Head::Nameless))
-            .try_for_each(|head| head.write(part))
-    }
-
     /// Makes the images of guests like those of processes at home. Returns the files that the images need as objects.
     pub(super) fn name_in(mut self, images: &mut [ProcessImage]) -> Vec<Nameless> {
         for image in images.iter_mut() {

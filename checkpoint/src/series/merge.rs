@@ -1,45 +1,19 @@
 //! Reads the parts of a checkpoint as one image ([`crate::image::stream`]), in which each page comes once.
 //!
-//! A first pass checks the parts, and finds the last word about each page. The second one hands these pages on as they are
+//! A first pass checks the parts, and finds the newest frame of each page. The second one hands these pages on as they are
 //! asked for. It has no thread, as a restore forks.
 
+use super::disk::Place;
 use super::part::{Head, read_magic};
-use super::store::PartEntry;
+use super::store::Chain;
 use super::{HomeFiles, Nameless};
 use crate::image::ProcessImage;
 use crate::image::objects::ObjectImage;
 use crate::image::stream::{Compress, Item, Options, StreamError, StreamReader, StreamWriter};
 use crate::ranges::Ranges;
 use std::collections::VecDeque;
-use std::fs::File;
 use std::io::{self, BufReader, Read};
-use std::os::unix::fs::FileExt;
 use std::sync::Arc;
-
-/// The open parts of a checkpoint, oldest first.
-#[derive(Debug, Clone, Default)]
-pub struct Chain(pub Vec<(PartEntry, Arc<File>)>);
-
-/// A place in a file.
-#[derive(Clone)]
-pub(super) struct Place {
-    pub file: Arc<File>,
-    pub at: u64,
-}
-
-impl Read for Place {
-    fn read(&mut self, out: &mut [u8]) -> io::Result<usize> {
-        let read = self.file.read_at(out, self.at)?;
-        self.at += read as u64;
-        Ok(read)
-    }
-}
-
-impl Place {
-    pub fn buffered(self) -> BufReader<Place> {
-        BufReader::with_capacity(1 << 16, self)
-    }
-}
 
 /// Reads a part from its beginning, and hashes it.
 struct Hashing {
@@ -61,9 +35,9 @@ impl Hashing {
     }
 }
 
-/// A range of which a frame of a round tells.
+/// The range that a frame of a round covers.
 #[derive(Clone, Copy)]
-struct Told {
+struct FrameRange {
     frame: usize,
     start: u64,
     end: u64,
@@ -74,11 +48,11 @@ struct Round {
     pid: i32,
     place: Place,
     /// The ranges of the round's frames. [`last_words`] removes those that a later frame covers.
-    told: VecDeque<Told>,
+    told: VecDeque<FrameRange>,
 }
 
 /// The image of the last part.
-struct Last {
+struct LastImage {
     place: Place,
     images: Vec<ProcessImage>,
     objects: VecDeque<ObjectImage>,
@@ -117,7 +91,7 @@ impl Chain {
         Merged::new(rounds, last, &nameless.unwrap_or_default()).map_err(io::Error::other)
     }
 
-    fn read(&self) -> io::Result<(Vec<Round>, Last)> {
+    fn read(&self) -> io::Result<(Vec<Round>, LastImage)> {
         let (mut rounds, mut last) = (Vec::new(), None);
         for (at, (entry, file)) in self.0.iter().enumerate() {
             let input = Place { file: Arc::clone(file), at: 0 }.buffered();
@@ -142,7 +116,7 @@ fn read_part(
     input: &mut Hashing,
     rounds: &mut Vec<Round>,
     is_last: bool,
-) -> Result<Option<Last>, StreamError> {
+) -> Result<Option<LastImage>, StreamError> {
     read_magic(input)?;
     loop {
         match Head::read(input)? {
@@ -163,11 +137,11 @@ fn read_round(input: &mut Hashing, pid: i32) -> Result<Round, StreamError> {
             Item::Same { addr, len } => (addr, len, true),
             _ => return Ok(round),
         };
-        round.told.push_back(Told { frame: round.told.len(), start, end: start + len, is_void });
+        round.told.push_back(FrameRange { frame: round.told.len(), start, end: start + len, is_void });
     }
 }
 
-fn read_image(input: &mut Hashing, carried: Vec<Vec<(u64, u64)>>) -> Result<Last, StreamError> {
+fn read_image(input: &mut Hashing, carried: Vec<Vec<(u64, u64)>>) -> Result<LastImage, StreamError> {
     let place = input.place();
     let mut frames = StreamReader::new(&mut *input)?;
     let (images, mut objects) = (frames.states()?, VecDeque::new());
@@ -187,7 +161,7 @@ fn read_image(input: &mut Hashing, carried: Vec<Vec<(u64, u64)>>) -> Result<Last
             _ => break,
         }
     }
-    Ok(Last { place, images, objects, carried, home_files })
+    Ok(LastImage { place, images, objects, carried, home_files })
 }
 
 /// Leaves of the rounds of one process what they are the last to tell of the ranges in `carried`.
@@ -197,7 +171,7 @@ fn last_words(mut rounds: Vec<Round>, carried: &[(u64, u64)]) -> VecDeque<Round>
         for told in std::mem::take(&mut round.told).into_iter().rev() {
             let parts = open.remove(told.start, told.end);
             for (start, end) in parts.into_iter().rev().filter(|_| !told.is_void) {
-                round.told.push_front(Told { start, end, ..told });
+                round.told.push_front(FrameRange { start, end, ..told });
             }
         }
     }
@@ -205,7 +179,7 @@ fn last_words(mut rounds: Vec<Round>, carried: &[(u64, u64)]) -> VecDeque<Round>
 }
 
 impl Merged {
-    fn new(mut rounds: Vec<Round>, last: Last, nameless: &[Nameless]) -> Result<Merged, StreamError> {
+    fn new(mut rounds: Vec<Round>, last: LastImage, nameless: &[Nameless]) -> Result<Merged, StreamError> {
         let mut out = StreamWriter::new(Vec::new(), Options { compress: Compress::Off })?;
         last.images.iter().try_for_each(|image| out.state(image))?;
         for Nameless { image, contents } in nameless {
@@ -237,7 +211,7 @@ impl Merged {
     fn step(&mut self, out: &mut StreamWriter<Vec<u8>>) -> Result<Step, StreamError> {
         if let Some((round, frames, frame)) = &mut self.round {
             let item = frames.next()?;
-            while let Some(Told { start, end, .. }) =
+            while let Some(FrameRange { start, end, .. }) =
                 round.told.front().copied().filter(|told| told.frame == *frame)
             {
                 round.told.pop_front();

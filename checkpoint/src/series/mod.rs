@@ -8,9 +8,11 @@
 //! | `copies` | files that the processes change in place, as they were |
 //! | `journal` | changes of files since a checkpoint |
 //! | `store` | parts and manifests in a folder |
+//! | `disk` | makes and opens their files |
 //! | `merge` | reads the parts of a checkpoint as one ordinary image |
 
 pub mod copies;
+mod disk;
 mod home_files;
 pub mod journal;
 mod merge;
@@ -21,6 +23,7 @@ mod taking;
 mod tests;
 
 pub use home_files::{HomeFiles, MappedAtHome, Nameless, OpenAtHome};
-pub use merge::{Chain, Merged};
+pub use merge::Merged;
 pub use part::Part;
+pub use store::Chain;
 pub use taking::{Series, SeriesError, Taken};

@@ -54,6 +54,19 @@ impl Head {
     }
 }
 
+impl HomeFiles {
+    /// Adds the files to a part that is finished.
+    pub fn append_to(mut self, part: &mut dyn Write) -> Result<(), StreamError> {
+        let (pipes, nameless) = (std::mem::take(&mut self.pipes), std::mem::take(&mut self.nameless));
+        Head::HomeFiles(self).write(part)?;
+        let pipes = (!pipes.is_empty()).then_some(Head::HomePipes(pipes));
+        pipes
+            .into_iter()
+            .chain(nameless.into_iter().map(Head::Nameless))
+            .try_for_each(|head| head.write(part))
+    }
+}
+
 /// Reads the first bytes of a part.
 pub(super) fn read_magic(input: &mut impl Read) -> io::Result<()> {
     let mut found = [0; 5];

@@ -12,15 +12,15 @@
 //! checkpoint, whenever a machine stops. Everything is done with the caller's rights.
 
 use super::copies::Copies;
-use super::{Chain, journal};
+use super::disk::{create, make_folder, open_plain, parse_name};
+
 use crate::image::streams::Input;
 use linux::file_lock;
 use nix::fcntl::{PosixFadviseAdvice, posix_fadvise};
 use serde::{Deserialize, Serialize};
-use std::fs::{self, DirBuilder, File};
+use std::fs::{self, File};
 use std::io::{self, Read, Write};
 use std::os::fd::AsFd;
-use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -136,14 +136,13 @@ impl Checkpoint {
     }
 }
 
-/// Opens a file without waiting, whatever somebody has put in its place.
-pub(super) fn open_plain(path: &Path) -> io::Result<File> {
-    File::options().read(true).custom_flags(libc::O_NONBLOCK | libc::O_NOCTTY).open(path)
-}
-
 fn folder_of(path: &Path) -> &Path {
     path.parent().filter(|folder| !folder.as_os_str().is_empty()).unwrap_or(Path::new("."))
 }
+
+/// The open parts of a checkpoint, oldest first.
+#[derive(Debug, Clone, Default)]
+pub struct Chain(pub Vec<(PartEntry, Arc<File>)>);
 
 impl Chain {
     /// Whether a further part should be added to these in their folder. Otherwise the next one must be whole.
@@ -233,7 +232,7 @@ pub fn remove(manifest: &Path) -> io::Result<()> {
     }
     // A generation ends before the manifest of the next checkpoint is written.
     let oldest = others.first().map(|oldest| fs::metadata(oldest.path())?.modified()).transpose()?;
-    journal::remove(folder, |entry| {
+    remove_journals(folder, |entry| {
         let names = |other: &Checkpoint| {
             [&other.manifest.journal, &other.manifest.home_journal]
                 .iter()
@@ -304,19 +303,8 @@ impl Draft {
     }
 }
 
-pub(super) fn make_folder(folder: &Path) -> io::Result<()> {
-    // A checkpoint holds everything that its processes know, passwords too.
-    DirBuilder::new().recursive(true).mode(0o700).create(folder)
-}
-
 fn create_draft(folder: &Path) -> io::Result<File> {
     create(&folder.join(DRAFT))
-}
-
-/// Makes a file in the place of one that a killed writer has left.
-pub(super) fn create(path: &Path) -> io::Result<File> {
-    let _ = fs::remove_file(path);
-    File::options().read(true).write(true).create_new(true).mode(0o600).open(path)
 }
 
 impl Write for Draft {
@@ -354,6 +342,20 @@ fn remove_draft(folder: &Path) {
     let _ = fs::remove_file(folder.join(DRAFT));
     let _ = Copies::of_draft(folder).remove();
     let _ = fs::remove_dir(folder);
+}
+
+/// Removes the generations of journals in a folder that `is_meant` chooses, unless their writers live.
+pub fn remove_journals(folder: &Path, is_meant: impl Fn(&fs::DirEntry) -> bool) {
+    for entry in fs::read_dir(folder).into_iter().flatten().flatten() {
+        let is_left = || {
+            let file = open_plain(&entry.path());
+            file.is_ok_and(|file| file_lock::whole(file.as_fd(), libc::LOCK_SH) != Err(nix::Error::EAGAIN))
+        };
+        if entry.file_name().to_str().and_then(parse_name).is_some() && is_meant(&entry) && is_left() {
+            // A file that stays is removed with the last checkpoint.
+            let _ = fs::remove_file(entry.path());
+        }
+    }
 }
 
 #[cfg(test)]

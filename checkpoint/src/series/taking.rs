@@ -233,7 +233,7 @@ fn gaps(vmas: &[Vma]) -> Vec<(u64, u64)> {
 fn may_read(pid: i32, reader: Option<u32>) -> Result<(), SeriesError> {
     let Some(reader) = reader else { return Ok(()) };
     let owner =
-        || std::fs::metadata(format!("/proc/{}/mem", linux::proc::face(pid))).map(|found| found.uid());
+        || std::fs::metadata(format!("/proc/{}/mem", linux::proc::live_tid(pid))).map(|found| found.uid());
     match owner() {
         Ok(owner) if owner == reader => Ok(()),
         _ if crate::inspect::tree::lives(pid) => Err(SeriesError::Secret(pid)),

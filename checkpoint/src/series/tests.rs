@@ -3,14 +3,13 @@ use super::store::{self, Checkpoint, Draft, Manifest};
 use super::*;
 use crate::dump::tree::FrozenTree;
 use crate::image::stream::{Item, StreamReader};
+use linux::mapping::PAGE;
 use proptest::prelude::*;
 use std::collections::BTreeMap;
 use std::fs;
 use std::io::Read;
 use std::path::Path;
 use std::process::{Command, Stdio};
-
-const PAGE: u64 = 4096;
 
 /// The state of any process.
 fn some_state() -> crate::image::ProcessImage {
@@ -23,14 +22,14 @@ fn some_state() -> crate::image::ProcessImage {
 }
 
 /// First page, number of pages, and their byte; `None`: they are void.
-type Word = (u64, u64, Option<u8>);
+type PageRun = (u64, u64, Option<u8>);
 
-fn commit(folder: &Path, earlier: &Chain, words: &[Word], carried: (u64, u64)) -> (Checkpoint, Chain) {
+fn commit(folder: &Path, earlier: &Chain, words: &[PageRun], carried: (u64, u64)) -> (Checkpoint, Chain) {
     static STATE: std::sync::OnceLock<crate::image::ProcessImage> = std::sync::OnceLock::new();
     let state = STATE.get_or_init(some_state);
     let mut draft = Draft::begin(folder).expect("begins");
     let mut part = Part::new(&mut draft).expect("begins");
-    let word = |&(first, pages, byte): &Word| match byte {
+    let word = |&(first, pages, byte): &PageRun| match byte {
         Some(byte) => Entry::Data(first * PAGE, vec![byte; (pages * PAGE) as usize]),
         None => Entry::Same(first * PAGE, pages * PAGE),
     };

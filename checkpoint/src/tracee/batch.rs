@@ -22,9 +22,9 @@
 //! (`force_sig_info_to_task`, kernel/signal.c), and without a tracer it kills. So a thread whose tracer has died ends
 //! in the hold loop, where [`recover`](super::recover) finds it.
 
-use super::naps::Naps;
-use super::stub::{self, NOT_RUN, RECORD_LEN};
+use super::tasks::backoff::Backoff;
 use super::{Stub, Tracee, TraceeError, tasks};
+use crate::patches::stub::{self, NOT_RUN, RECORD_LEN};
 use linux::ptrace::{self, Stop};
 use nix::errno::Errno;
 use std::time::{Duration, Instant};
@@ -41,22 +41,22 @@ pub struct Call {
     nr: libc::c_long,
     args: [u64; 6],
     flags: u32,
-    pointed: Vec<Pointed>,
+    pointed: Vec<Buffer>,
     /// A string of the call has a NUL inside, which no string can have.
     unfit: bool,
 }
 
 /// Bytes that a call points to.
 #[derive(Debug, Clone)]
-struct Pointed {
-    from: From,
+struct Buffer {
+    from: Pointer,
     bytes: Vec<u8>,
     answer: bool,
 }
 
 /// The pointer to some bytes of a call.
 #[derive(Debug, Clone, Copy)]
-enum From {
+enum Pointer {
     Argument(usize),
     /// The eight bytes at an offset inside other bytes of the call: the index of these, and the offset.
     Within(usize, usize),
@@ -76,7 +76,7 @@ impl Call {
     /// Argument `arg` (from 0) points to these bytes.
     pub fn input(mut self, arg: usize, bytes: &[u8]) -> Call {
         assert!(arg < 6, "a system call has six arguments");
-        self.pointed.push(Pointed { from: From::Argument(arg), bytes: bytes.to_vec(), answer: false });
+        self.pointed.push(Buffer { from: Pointer::Argument(arg), bytes: bytes.to_vec(), answer: false });
         self
     }
 
@@ -104,11 +104,11 @@ impl Call {
     /// The eight bytes at `offset` of the last argument's bytes point to these bytes (structures with pointers in
     /// them). Any further `within` still counts from the same structure.
     pub fn within(mut self, offset: usize, bytes: &[u8]) -> Call {
-        let parent = self.pointed.iter().rposition(|p| matches!(p.from, From::Argument(_)));
+        let parent = self.pointed.iter().rposition(|p| matches!(p.from, Pointer::Argument(_)));
         let parent = parent.expect("there is a structure to point from");
         assert!(offset + 8 <= self.pointed[parent].bytes.len(), "the pointer is inside the structure");
-        let from = From::Within(parent, offset);
-        self.pointed.push(Pointed { from, bytes: bytes.to_vec(), answer: false });
+        let from = Pointer::Within(parent, offset);
+        self.pointed.push(Buffer { from, bytes: bytes.to_vec(), answer: false });
         self
     }
 
@@ -445,7 +445,7 @@ impl Tracee {
         stops: &mut u32,
     ) -> Result<(), TraceeError> {
         let mut done = vec![0; round.slices.len() * 8];
-        let mut naps = Naps::default();
+        let mut backoff = Backoff::default();
         let mut deadline = Instant::now() + CALL_LIMIT;
         let mut run_by_then = 0;
         loop {
@@ -456,7 +456,7 @@ impl Tracee {
             let Some(&(_, first)) = going.iter().find(|(slot, _)| done[slot * 8] == 0) else { return Ok(()) };
             // Stops on the way are rare, so threads are asked for them only if their calls take longer. Threads that
             // are through are asked too, as new threads do not tell which slot is whose.
-            for &(_, thread) in going.iter().take_while(|_| !naps.is_eager()) {
+            for &(_, thread) in going.iter().take_while(|_| !backoff.is_eager()) {
                 let tid = self.tid(thread);
                 if let Some(stop) =
                     ptrace::wait(tid, false).map_err(|e| TraceeError::kernel("waitpid", tid, e))?
@@ -464,7 +464,7 @@ impl Tracee {
                     self.pass(thread, stop, stops)?;
                 }
             }
-            naps.nap();
+            backoff.pause();
             if Instant::now() > deadline {
                 let run = self.count_run(round)?;
                 if run == run_by_then {
@@ -524,7 +524,7 @@ impl Tracee {
         /// Looks for a stop between two looks whether the thread has ended.
         const LOOK_EVERY: u32 = 64;
         let is_told = !self.leads_others(tid);
-        let (mut naps, mut looks) = (Naps::default(), 0u32);
+        let (mut backoff, mut looks) = (Backoff::default(), 0u32);
         loop {
             match ptrace::wait(tid, is_told).map_err(|e| TraceeError::kernel("waitpid", tid, e))? {
                 Some(stop) => return Ok(stop),
@@ -534,7 +534,7 @@ impl Tracee {
                     if looks % LOOK_EVERY == 0 && tasks::is_zombie(tid) {
                         return Err(TraceeError::Died { tid });
                     }
-                    naps.nap();
+                    backoff.pause();
                 }
             }
         }
@@ -636,8 +636,8 @@ impl Round {
             self.arguments.resize(offset + pointed.bytes.len().next_multiple_of(8), 0);
             self.has_answers |= pointed.answer;
             match pointed.from {
-                From::Argument(arg) => args[arg] = addr,
-                From::Within(parent, inside) => {
+                Pointer::Argument(arg) => args[arg] = addr,
+                Pointer::Within(parent, inside) => {
                     let place: usize = offsets[parent] + inside;
                     self.arguments[place..place + 8].copy_from_slice(&addr.to_le_bytes());
                 }

@@ -47,7 +47,7 @@ pub fn pass_fds(
     taken.extend(table.iter().map(|(fd, _, _)| *fd));
     let mut table = table.to_vec();
     table.sort_unstable_by_key(|(fd, _, _)| *fd);
-    let door = Door::open(tracee, &taken)?;
+    let door = Channel::open(tracee, &taken)?;
     let result = table.chunks(MOST_AT_ONCE).try_for_each(|part| door.pass(tracee, part));
     tracee.syscall(0, libc::SYS_close, [door.inside as u64, 0, 0, 0, 0, 0])?;
     result
@@ -60,7 +60,7 @@ pub fn pass_directly(
     entry @ (fd, ..): (i32, BorrowedFd<'_>, bool),
 ) -> Result<(), TraceeError> {
     let _lifted = Lifted::of(tracee.pid(), &[libc::RLIMIT_NOFILE]);
-    let door = Door::open(tracee, &BTreeSet::from([fd]))?;
+    let door = Channel::open(tracee, &BTreeSet::from([fd]))?;
     let open = linux::proc::fds(tracee.pid());
     let gaps = (0..fd).filter(|number| !open.contains(number));
     let fill = |gap: i32| {
@@ -75,7 +75,7 @@ pub fn pass_directly(
 /// Gives the process one descriptor, close-on-exec, under a free number. Returns the number.
 pub fn pass_one(tracee: &mut Tracee, file: BorrowedFd<'_>) -> Result<i32, TraceeError> {
     let _lifted = Lifted::of(tracee.pid(), &[libc::RLIMIT_NOFILE]);
-    let (door, other) = Door::with_both_ends(tracee)?;
+    let (door, other) = Channel::with_both_ends(tracee)?;
     let closes = [door.inside, other].map(close);
     if let Err(error) = door.send(tracee.pid(), &[file]) {
         return tracee.must_all(0, &closes).and(Err(error));
@@ -135,21 +135,21 @@ fn close_others(tracee: &mut Tracee, keep: &BTreeSet<i32>) -> Result<(), TraceeE
 }
 
 /// A socket that leads into the process.
-struct Door {
+struct Channel {
     ours: OwnedFd,
     /// Number of the socket inside the process.
     inside: i32,
 }
 
-impl Door {
-    fn open(tracee: &mut Tracee, taken: &BTreeSet<i32>) -> Result<Door, TraceeError> {
-        let (door, other) = Door::with_both_ends(tracee)?;
+impl Channel {
+    fn open(tracee: &mut Tracee, taken: &BTreeSet<i32>) -> Result<Channel, TraceeError> {
+        let (door, other) = Channel::with_both_ends(tracee)?;
         tracee.must_all(0, &[close(other)])?;
-        Ok(Door { inside: Door::move_aside(tracee, door.inside, taken)?, ..door })
+        Ok(Channel { inside: Channel::move_aside(tracee, door.inside, taken)?, ..door })
     }
 
     /// Returns too the number under which the process still has this program's end.
-    fn with_both_ends(tracee: &mut Tracee) -> Result<(Door, i32), TraceeError> {
+    fn with_both_ends(tracee: &mut Tracee) -> Result<(Channel, i32), TraceeError> {
         let pid = tracee.pid();
         let arguments =
             [libc::AF_UNIX as u64, (libc::SOCK_SEQPACKET | libc::SOCK_CLOEXEC) as u64, 0, 0, 0, 0];
@@ -159,7 +159,7 @@ impl Door {
         let [inside, other] = [ends[0], ends[1]].map(i32::from_le_bytes);
         let ours = copy_of(pid, other);
         match ours {
-            Ok(ours) => Ok((Door { ours, inside }, other)),
+            Ok(ours) => Ok((Channel { ours, inside }, other)),
             Err(errno) => {
                 tracee.must_all(0, &[inside, other].map(close))?;
                 Err(TraceeError::Kernel { operation: "taking a socket", tid: pid, errno })

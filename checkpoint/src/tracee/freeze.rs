@@ -1,7 +1,6 @@
 //! Stops all threads of a process, while these make further ones, end, or execute another program.
 
-use super::killed::take_ends_beside;
-use super::tasks::{self, Seized};
+use super::tasks::{self, Seized, take_ends_beside};
 use super::vdso::Vdso;
 use super::{MAX_THREADS, Seizing, Thread, Tracee, TraceeError, Turn, goes_on, is_in_exec, pass_end_on};
 use linux::ptrace;
@@ -55,7 +54,7 @@ impl Tracee {
         patience: Duration,
         interrupted: &mut dyn FnMut(Turn),
     ) -> Result<Tracee, TraceeError> {
-        let pid = linux::proc::face(process);
+        let pid = linux::proc::live_tid(process);
         let mut tracee = Tracee::of(pid, tasks::open_mem(pid)?);
         tracee.leader = (pid != process).then_some(process);
         let mut attempt = Attempt::default();

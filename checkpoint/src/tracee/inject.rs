@@ -1,11 +1,11 @@
 //! System calls run inside the frozen process, and the stub they run from.
 
-use super::naps::Naps;
-use super::restart::ERESTARTNOINTR;
+use super::restart::{self, ERESTARTNOINTR};
 use super::stops::is_continued;
-use super::stub::{self, Journal, Phase};
-use super::way_back::{self, Gate};
+use super::tasks::backoff::Backoff;
 use super::{MAX_THREADS, STOP_LIMIT, Stub, Tracee, TraceeError, tasks};
+use crate::patches::stub::{self, Journal, Phase};
+use crate::patches::trampoline;
 use linux::kcmp;
 use linux::ptrace::{self, Regs, Stop};
 use nix::errno::Errno;
@@ -14,7 +14,7 @@ use std::sync::LazyLock;
 use std::time::{Duration, Instant};
 
 /// A debugger's trap flag, which must not stop an injected call.
-pub(super) const TRAP_FLAG: u64 = 0x100;
+const TRAP_FLAG: u64 = 0x100;
 /// Most stops of an injected call. A forgotten rseq registration makes them endless.
 const MAX_STOPS: u32 = 200;
 /// Lowest address tried for a stub (`vm.mmap_min_addr`).
@@ -30,14 +30,14 @@ pub(super) fn next_stop(tid: i32, leads: bool) -> Result<Option<Stop>, TraceeErr
 
 /// Waits for the next stop of a thread that runs, or its end.
 fn await_stop(tid: i32, leads: bool) -> Result<Option<Stop>, TraceeError> {
-    let mut naps = Naps::default();
+    let mut backoff = Backoff::default();
     loop {
         if leads {
             ptrace::await_any();
         }
         match ptrace::wait_own(tid, !leads).map_err(|e| TraceeError::kernel("waitpid", tid, e))? {
-            None if !naps.is_eager() && tasks::is_zombie(tid) => return Err(TraceeError::Died { tid }),
-            None => naps.nap(),
+            None if !backoff.is_eager() && tasks::is_zombie(tid) => return Err(TraceeError::Died { tid }),
+            None => backoff.pause(),
             stop => return Ok(stop),
         }
     }
@@ -103,7 +103,7 @@ impl Tracee {
         };
         let pairs = ranges.windows(2).filter(|pair| is_code(&pair[0]) && pair[1].0 == pair[0].1);
         pairs
-            .map(|pair| Stub { at: pair[0].0, len: pair[1].1 - pair[0].0, gate: None })
+            .map(|pair| Stub { at: pair[0].0, len: pair[1].1 - pair[0].0, site: None })
             .find(|&stub| !self.is_of_a_sharer(stub))
     }
 
@@ -125,11 +125,11 @@ impl Tracee {
     /// Unmaps the stub, by an instruction in the vDSO. The threads then stand there until they get registers.
     pub fn remove_stub(&mut self) -> Result<(), TraceeError> {
         let Some(stub) = self.stub.take() else { return Ok(()) };
-        let gate = match stub.gate {
-            Some(gate) => gate,
-            None => self.gate(&self.maps()?)?,
+        let site = match stub.site {
+            Some(site) => site,
+            None => self.syscall_site(&self.maps()?)?,
         };
-        let got = self.run_at_gate(gate, libc::SYS_munmap, [stub.at, stub.len, 0, 0, 0, 0])?;
+        let got = self.run_at_site(site, libc::SYS_munmap, [stub.at, stub.len, 0, 0, 0, 0])?;
         if got != 0 {
             let (tid, errno) = (self.pid, Errno::from_raw(-got as i32));
             return Err(TraceeError::Inside { operation: "unmapping the stub", tid, errno });
@@ -244,14 +244,39 @@ impl Tracee {
         self.run_to_exit(self.tid(i), nr, false)
     }
 
-    /// Runs a call of thread 0 at a gate, where the thread then stands.
-    pub(super) fn run_at_gate(
+    /// Sets the registers of thread 0 for a call at a site.
+    pub(super) fn prepare_at_site(
         &mut self,
-        gate: Gate,
+        site: SyscallSite,
+        nr: libc::c_long,
+        args: [u64; 6],
+    ) -> Result<(), TraceeError> {
+        let (tid, found, mask) = (self.tid(0), self.threads[0].found.regs, self.threads[0].found.sigmask);
+        let mut again = found;
+        restart::repeat_by_hand(&mut again);
+        let code = trampoline::code(&again, mask);
+        // Some kernels let nobody write to pages of code.
+        let Some(room) = site.room.filter(|&room| self.write_mem(room, &code).is_ok()) else {
+            return self.prepare_call(0, site.at, nr, args);
+        };
+        let mut regs = found;
+        regs.set_orig_rax(u64::MAX);
+        regs.set_eflags(regs.eflags() & !TRAP_FLAG);
+        set_call(&mut regs, room, nr, args);
+        self.threads[0].touched = true;
+        // Signals are blocked only when the thread is on the way that unblocks them.
+        ptrace::set_regs(tid, &regs).map_err(|errno| TraceeError::kernel("setting registers", tid, errno))?;
+        self.injection_regs(0).map(drop)
+    }
+
+    /// Runs a call of thread 0 at a site, where the thread then stands.
+    pub(super) fn run_at_site(
+        &mut self,
+        site: SyscallSite,
         nr: libc::c_long,
         args: [u64; 6],
     ) -> Result<i64, TraceeError> {
-        self.prepare_at_gate(gate, nr, args)?;
+        self.prepare_at_site(site, nr, args)?;
         self.run_to_exit(self.tid(0), nr, false)
     }
 
@@ -424,7 +449,7 @@ impl Tracee {
     /// Forgets where the vDSO is, as it is about to move.
     pub fn vdso_moves(&mut self) {
         if let Some(stub) = &mut self.stub {
-            stub.gate = None;
+            stub.site = None;
         }
     }
 
@@ -432,7 +457,7 @@ impl Tracee {
     /// for.
     pub fn vdso_is_at(&mut self, code: &[u8], at: u64) {
         if let (Some(stub), Some(offset)) = (&mut self.stub, syscall_in(code)) {
-            stub.gate = Some(Gate { at: at + offset, room: None });
+            stub.site = Some(SyscallSite { at: at + offset, room: None });
         }
     }
 
@@ -440,6 +465,13 @@ impl Tracee {
     pub fn ranges(&self) -> Result<Vec<(u64, u64, String)>, TraceeError> {
         let range = |line| parse_range(line).map(|(start, end, perms)| (start, end, perms.to_string()));
         Ok(self.maps()?.lines().filter_map(range).collect())
+    }
+
+    /// Starts and ends of all mappings in user space, with those of the stub and the vDSO, in rising order.
+    pub(crate) fn all_ranges(&self) -> Result<Vec<(u64, u64)>, TraceeError> {
+        let maps = self.maps()?;
+        let ranges = maps.lines().filter_map(parse_range).map(|(start, end, _)| (start, end));
+        Ok(ranges.filter(|&(start, _)| start < 1 << 63).collect())
     }
 
     /// Starts and ends of the vDSO and its data.
@@ -488,7 +520,7 @@ impl Tracee {
 
     /// Finds a `syscall` instruction in the vDSO, so that no code of the program has to be changed. If a process
     /// has no vDSO, its C library or its program has such an instruction.
-    pub(super) fn gate(&self, maps: &str) -> Result<Gate, TraceeError> {
+    pub(super) fn syscall_site(&self, maps: &str) -> Result<SyscallSite, TraceeError> {
         let (vdso, others): (Vec<&str>, Vec<&str>) = maps.lines().partition(|line| line.ends_with("[vdso]"));
         let of_vdso = vdso.first().and_then(|line| parse_range(line)).map(|(start, ..)| start);
         let ranges = vdso.into_iter().chain(others).filter_map(parse_range);
@@ -497,8 +529,8 @@ impl Tracee {
             if self.read_mem(start, &mut code).is_ok()
                 && let Some(at) = syscall_in(&code)
             {
-                let room = (of_vdso == Some(start)).then(|| way_back::room_in(&code)).flatten();
-                return Ok(Gate { at: start + at, room: room.map(|room| start + room.start as u64) });
+                let room = (of_vdso == Some(start)).then(|| trampoline::room_in(&code)).flatten();
+                return Ok(SyscallSite { at: start + at, room: room.map(|room| start + room.start as u64) });
             }
         }
         Err(TraceeError::Unfit { pid: self.pid, what: "it has no code with a system call" })
@@ -582,6 +614,15 @@ fn parse_range(line: &str) -> Option<(u64, u64, &str)> {
     let (start, end) = words.next()?.split_once('-')?;
     let perms = words.next()?;
     Some((u64::from_str_radix(start, 16).ok()?, u64::from_str_radix(end, 16).ok()?, perms))
+}
+
+/// The places from which a call can be made without a stub.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct SyscallSite {
+    /// Address of a `syscall` instruction.
+    pub at: u64,
+    /// Address of the room for the [`trampoline`], if the vDSO has any.
+    pub room: Option<u64>,
 }
 
 #[cfg(test)]

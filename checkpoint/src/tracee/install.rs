@@ -1,12 +1,11 @@
 //! Mapping the stub, into one process or into many at the same time.
 
-use super::stub::{self, Phase};
-use super::way_back::Gate;
+use super::inject::SyscallSite;
 use super::{Stub, Tracee, TraceeError};
+use crate::patches::stub::{self, Phase};
 use linux::bpf::threads;
-use linux::kernel;
-use linux::ptrace;
 use linux::rlimit::{self, Lifted};
+use linux::{kernel, ptrace};
 use nix::errno::Errno;
 
 /// The first kernel with PR_SET_SYSCALL_USER_DISPATCH.
@@ -17,7 +16,7 @@ const WITH_DISPATCH: (u32, u32) = (5, 11);
 struct Plan {
     at: u64,
     len: u64,
-    gate: Gate,
+    site: SyscallSite,
 }
 
 impl Plan {
@@ -43,20 +42,20 @@ pub fn install_stubs(tracees: &mut [&mut Tracee]) -> Result<(), TraceeError> {
     for (who, tracee) in tracees.iter_mut().enumerate().filter(|(_, tracee)| tracee.stub.is_none()) {
         planned.push((who, tracee.plan(&[])?));
     }
-    let calls = planned.iter().map(|&(who, plan)| (who, plan.gate, libc::SYS_mmap, plan.map())).collect();
+    let calls = planned.iter().map(|&(who, plan)| (who, plan.site, libc::SYS_mmap, plan.map())).collect();
     let mapped = call_in_each(tracees, calls);
     let (mut there, mut others) = (Vec::with_capacity(planned.len()), Vec::new());
     for ((who, plan), got) in planned.into_iter().zip(mapped) {
         if matches!(got, Ok(got) if got == plan.at as i64) {
             // The stub is noted at once, so that it is unmapped again whatever becomes of the others.
-            tracees[who].stub = Some(Stub { at: plan.at, len: plan.len, gate: Some(plan.gate) });
+            tracees[who].stub = Some(Stub { at: plan.at, len: plan.len, site: Some(plan.site) });
             there.push((who, plan));
         } else {
             others.push((who, got));
         }
     }
     let calls =
-        there.iter().map(|&(who, plan)| (who, plan.gate, libc::SYS_mprotect, plan.protect())).collect();
+        there.iter().map(|&(who, plan)| (who, plan.site, libc::SYS_mprotect, plan.protect())).collect();
     for ((who, plan), got) in there.into_iter().zip(call_in_each(tracees, calls)) {
         match got? {
             0 => tracees[who].write_stub(plan)?,
@@ -75,16 +74,16 @@ pub fn install_stubs(tracees: &mut [&mut Tracee]) -> Result<(), TraceeError> {
     Ok(())
 }
 
-/// One call in the leader of each process: index of the tracee, its gate, number, arguments.
+/// One call in the leader of each process: index of the tracee, its site, number, arguments.
 type Calls = Vec<OneCall>;
-type OneCall = (usize, Gate, libc::c_long, [u64; 6]);
+type OneCall = (usize, SyscallSite, libc::c_long, [u64; 6]);
 
-/// Runs the calls, and returns the kernel's raw result of each. All processes stand still afterwards, whatever fails.
+/// Runs the calls, and returns the kernel's raw result of each. All processes are stopped afterwards, whatever fails.
 fn call_in_each(tracees: &mut [&mut Tracee], calls: Calls) -> Vec<Result<i64, TraceeError>> {
     let go_on =
         |tid: i32| ptrace::cont_to_syscall(tid, 0).map_err(|e| TraceeError::kernel("PTRACE_SYSCALL", tid, e));
-    let begin = |&(who, gate, nr, args): &OneCall| {
-        tracees[who].prepare_at_gate(gate, nr, args)?;
+    let begin = |&(who, site, nr, args): &OneCall| {
+        tracees[who].prepare_at_site(site, nr, args)?;
         go_on(tracees[who].tid(0))
     };
     let begun: Vec<Result<(), TraceeError>> = calls.iter().map(begin).collect();
@@ -125,17 +124,17 @@ impl Tracee {
     /// Maps the stub. Returns the kernel's error if it refuses.
     fn map_stub(&mut self, avoid: &[(u64, u64)]) -> Result<Option<Errno>, TraceeError> {
         let mut plan = self.plan(avoid)?;
-        let mut got = self.call_at_gate(plan.gate, libc::SYS_mmap, plan.map())?;
+        let mut got = self.call_at_site(plan.site, libc::SYS_mmap, plan.map())?;
         if got == -i64::from(libc::EEXIST) {
             plan = self.plan(avoid)?;
-            got = self.call_at_gate(plan.gate, libc::SYS_mmap, plan.map())?;
+            got = self.call_at_site(plan.site, libc::SYS_mmap, plan.map())?;
         }
         if got != plan.at as i64 {
             return Ok(Some(Errno::from_raw(-got as i32)));
         }
-        let got = self.call_at_gate(plan.gate, libc::SYS_mprotect, plan.protect())?;
+        let got = self.call_at_site(plan.site, libc::SYS_mprotect, plan.protect())?;
         if got != 0 {
-            self.call_at_gate(plan.gate, libc::SYS_munmap, [plan.at, plan.len, 0, 0, 0, 0])?;
+            self.call_at_site(plan.site, libc::SYS_munmap, [plan.at, plan.len, 0, 0, 0, 0])?;
             return Ok(Some(Errno::from_raw(-got as i32)));
         }
         self.write_stub(plan).map(|()| None)
@@ -143,13 +142,13 @@ impl Tracee {
 
     /// Runs a call of thread 0 from the vDSO. Nothing would hold the thread there afterwards, so it gets its own
     /// registers back.
-    pub(super) fn call_at_gate(
+    pub(super) fn call_at_site(
         &mut self,
-        gate: Gate,
+        site: SyscallSite,
         nr: libc::c_long,
         args: [u64; 6],
     ) -> Result<i64, TraceeError> {
-        let got = self.run_at_gate(gate, nr, args)?;
+        let got = self.run_at_site(site, nr, args)?;
         self.stand_as_found(0).map(|()| got)
     }
 
@@ -187,7 +186,7 @@ impl Tracee {
         // the place is taken, and another one is looked for.
         let maps = self.maps.take().map_or_else(|| self.maps_as_told(), Ok)?;
         let maps = String::from_utf8_lossy(&maps);
-        Ok(Plan { at: self.free_range(&maps, len, avoid)?, len, gate: self.gate(&maps)? })
+        Ok(Plan { at: self.free_range(&maps, len, avoid)?, len, site: self.syscall_site(&maps)? })
     }
 
     fn write_stub(&mut self, plan: Plan) -> Result<(), TraceeError> {
@@ -198,7 +197,7 @@ impl Tracee {
         page.extend_from_slice(&stub::BATCH_CODE);
         self.write_mem(plan.at, &page)?;
         self.write_mem(plan.at + stub::SIGSET, &u64::MAX.to_le_bytes())?;
-        self.stub = Some(Stub { at: plan.at, len: plan.len, gate: Some(plan.gate) });
+        self.stub = Some(Stub { at: plan.at, len: plan.len, site: Some(plan.site) });
         // From here on the stub is whole, and the journal holds for the threads that stand in it.
         self.write_journal(Phase::Frozen)?;
         self.stand_in_stub()
@@ -237,5 +236,64 @@ impl Tracee {
             }),
             false => Ok(()),
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use linux::proc::status::Status;
+    use std::io::{BufRead, BufReader, Write};
+    use std::process::{Command, Stdio};
+
+    /// Seizes a process, begins a call at its site, and leaves it after so many stops. `false`: its vDSO has no room.
+    fn forsake(pid: i32, stops: usize) -> bool {
+        // The end of a thread is the death of a tracer.
+        let trace = move || {
+            let mut tracee = Tracee::freeze(pid).expect("frozen");
+            let site = tracee.syscall_site(&tracee.maps().expect("its mappings")).expect("a site");
+            if site.room.is_none() {
+                return false;
+            }
+            tracee.prepare_at_site(site, libc::SYS_getppid, [1, 2, 3, 4, 5, 6]).expect("prepared");
+            for _ in 0..stops {
+                ptrace::cont_to_syscall(pid, 0).and_then(|()| ptrace::wait(pid, true)).expect("a stop");
+            }
+            std::mem::forget(tracee);
+            true
+        };
+        let has_room = std::thread::spawn(trace).join().expect("no panic");
+        while Status::read(pid).expect("lives").decimal("TracerPid") != Some(0) {
+            std::thread::yield_now();
+        }
+        has_room
+    }
+
+    #[test]
+    fn a_process_goes_on_whose_tracer_dies_at_any_step_of_a_call() {
+        // The shell is found in a read, while it computes, and while it waits for a child.
+        let script = "while read n; do i=0; while [ $i -lt 3000 ]; do i=$((i + 1)); done; \
+                      sleep 0.01; echo $((n + i)); done";
+        let mut command = Command::new("bash");
+        command.args(["-c", script]).stdin(Stdio::piped()).stdout(Stdio::piped());
+        let mut child = command.spawn().expect("starts");
+        let (mut input, output) = child.stdin.take().zip(child.stdout.take()).expect("pipes");
+        let mut answers = BufReader::new(output).lines().map(|line| line.expect("a line"));
+        let pid = child.id() as i32;
+        for n in 0..19 {
+            if n > 0 && n % 2 == 0 && !forsake(pid, n % 3) {
+                skips::skip_this("the vDSO has no room");
+                break;
+            }
+            writeln!(input, "{n}").expect("written");
+            if n % 2 == 1 {
+                std::thread::sleep(std::time::Duration::from_millis(n as u64));
+                forsake(pid, n % 3);
+            }
+            assert_eq!(answers.next(), Some((n + 3000).to_string()));
+        }
+        // SIGTERM would wait if the signals were still blocked.
+        linux::wait::kill(pid, libc::SIGTERM).expect("sent");
+        assert!(!child.wait().expect("ends").success());
     }
 }

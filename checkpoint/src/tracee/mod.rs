@@ -17,59 +17,52 @@
 //! being rebuilt, or a deputy that executes a program, has it ([`Tracee::end_with_tracer`]): half of a program must not be left.
 
 pub mod aio;
-mod alongside;
 mod batch;
-pub mod cpu_clocks;
-pub mod cpu_usage;
 mod error;
 pub mod fds;
 mod freeze;
 mod inject;
 mod install;
 mod killed;
-pub(crate) mod naps;
+mod new_children;
 mod new_threads;
-mod offspring;
 mod one_thread;
-mod pause;
+mod patching;
+mod pid_choice;
 pub mod restart;
-mod seizing;
 pub mod siginfo;
-pub mod stat_board;
-mod steering;
 mod stops;
-pub mod stub;
-mod tasks;
-mod transfers;
-mod vdso;
-mod way_back;
 
-pub use alongside::Alongside;
+mod tasks;
+mod vdso;
+
 pub use batch::{Call, Jobs, Reply, must_each_of};
 pub use error::TraceeError;
 pub(crate) use freeze::await_program;
 pub(crate) use inject::set_call;
 pub use install::install_stubs;
-pub(crate) use killed::pass_end_on;
-pub use killed::{goes_on, is_in_exec, thread_goes_on};
+pub use patching::{cpu_clocks, cpu_usage, stat_cache};
+pub(crate) use tasks::backoff;
+pub use tasks::same_cpu::SameCpu;
+
+pub use new_children::NewChild;
 pub use new_threads::NewThread;
-pub use offspring::Offspring;
-pub use one_thread::{Stopping, Turn, repeat_call, set_supervision};
-pub use pause::Pause;
-pub use seizing::{Reserved, Seizing, Yielding};
+pub use one_thread::{Stopping, repeat_call, set_supervision};
 pub use stops::is_continued;
-pub(crate) use tasks::is_overdue;
-pub use tasks::{cannot_be_woken, let_late_go, stop_soon};
-pub use vdso::mark_copy as mark_copy_of_vdso;
-pub use way_back::forget_additions;
+pub use tasks::pause::Pause;
+pub use tasks::seizing::{Reserved, Seizing, Yielding};
+pub use tasks::{Turn, cannot_be_woken, goes_on, is_in_exec, let_late_go, stop_soon, thread_goes_on};
+pub(crate) use tasks::{is_overdue, pass_end_on};
 
 use crate::image::RseqImage;
+use crate::patches::stub;
 use linux::ptrace::{self, Regs};
 use std::collections::BTreeMap;
 use std::fs::File;
 use std::marker::PhantomData;
 use std::os::unix::fs::FileExt;
 use std::time::{Duration, Instant};
+use tasks::transfers;
 
 /// Bound on a process' threads.
 pub const MAX_THREADS: usize = 16_384;
@@ -154,7 +147,7 @@ pub struct Tracee {
     options: u64,
     /// The process or thread that an injected call has made last.
     made: Option<i32>,
-    steering: steering::Steering,
+    pid_choice: pid_choice::PidChoice,
     mem: File,
     live: bool,
     /// The text of `maps` as it was right after the freeze, for the stub's place.
@@ -168,8 +161,8 @@ pub struct Tracee {
 struct Stub {
     at: u64,
     len: u64,
-    /// The gate from which it is unmapped, if that is known.
-    gate: Option<way_back::Gate>,
+    /// The site from which it is unmapped, if that is known.
+    site: Option<inject::SyscallSite>,
 }
 
 impl Tracee {
@@ -201,7 +194,7 @@ impl Tracee {
             stop_saved: false,
             options: ptrace::O_TRACESYSGOOD,
             made: None,
-            steering: steering::Steering::default(),
+            pid_choice: pid_choice::PidChoice::default(),
             mem,
             live: true,
             settled: false,
@@ -215,7 +208,7 @@ impl Tracee {
         Tracee::freeze(pid)
     }
 
-    /// PID of the process; if its leader has ended, the TID of another thread ([`linux::proc::face`]).
+    /// PID of the process; if its leader has ended, the TID of another thread ([`linux::proc::live_tid`]).
     pub fn pid(&self) -> i32 {
         self.pid
     }
@@ -233,7 +226,7 @@ impl Tracee {
     /// Makes the leader, thread 0, end by exit(2) with this status when the process is let go. The other threads live
     /// on. The stub must have been removed.
     pub fn lose_leader(&mut self, status: i32) -> Result<(), TraceeError> {
-        let at = self.gate(&self.maps()?)?.at;
+        let at = self.syscall_site(&self.maps()?)?.at;
         let mut regs = self.threads[0].found.regs;
         regs.set_rip(at);
         regs.set_rax(libc::SYS_exit as u64);
@@ -521,7 +514,7 @@ pub fn recover(pid: i32) -> Result<Recovered, TraceeError> {
 
 /// Whether a process has a stub. The look from outside stops nothing.
 fn has_stub(pid: i32) -> Result<bool, TraceeError> {
-    let pid = linux::proc::face(pid);
+    let pid = linux::proc::live_tid(pid);
     // The tracee has no threads, so dropping it lets none go.
     let looking = Tracee::of(pid, tasks::open_mem(pid)?);
     Ok(looking.find_stub(&looking.maps()?).is_some())

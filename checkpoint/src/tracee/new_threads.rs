@@ -21,7 +21,8 @@
 //! instruction, which is one more stop.
 
 use super::batch::{Round, Slice, Started};
-use super::{Call, MAX_THREADS, Stub, Thread, ThreadState, Tracee, TraceeError, stub, tasks};
+use super::{Call, MAX_THREADS, Stub, Thread, ThreadState, Tracee, TraceeError, tasks};
+use crate::patches::stub;
 use linux::ptrace::{self, Regs};
 use std::collections::BTreeSet;
 use std::time::Instant;

@@ -1,24 +1,10 @@
 //! A few system calls in one thread of a process whose others run on: from the vDSO, without a stub.
 
-use super::killed::{leader_of, thread_goes_on};
-use super::tasks::{self, Seized};
+use super::tasks::{self, Seized, Turn, leader_of, thread_goes_on};
 use super::{Seizing, Thread, Tracee, TraceeError};
 use linux::ptrace;
 use std::cell::RefCell;
 use std::time::{Duration, Instant};
-
-/// A step by which a tracer brings a thread to its stop.
-#[derive(Debug, Clone, Copy)]
-pub enum Turn {
-    /// The thread has been interrupted, and stops before it runs its program again.
-    Stops(i32),
-    /// An interrupted thread has not stopped yet, and is in a wait that no signal ends. This is told again and again.
-    Stalls,
-    /// The thread is about to run on for a moment, in which it may make calls.
-    Runs(i32),
-    /// The stop has failed, and all threads are about to run on.
-    GivesUp,
-}
 
 /// How long to wait for one thread before another is tried.
 const PATIENCE: Duration = Duration::from_millis(100);
@@ -97,10 +83,10 @@ impl Tracee {
             return Err(TraceeError::Unfit { pid: self.pid, what });
         }
         // A process has no mappings to show while another thread's execve(2) ends this one.
-        let (tid, gate) = (self.tid(0), self.maps().and_then(|maps| self.gate(&maps)));
-        let gate =
-            gate.map_err(|error| if thread_goes_on(tid) { error } else { TraceeError::Died { tid } })?;
-        self.call_at_gate(gate, nr, args)
+        let (tid, site) = (self.tid(0), self.maps().and_then(|maps| self.syscall_site(&maps)));
+        let site =
+            site.map_err(|error| if thread_goes_on(tid) { error } else { TraceeError::Died { tid } })?;
+        self.call_at_site(site, nr, args)
     }
 }
 

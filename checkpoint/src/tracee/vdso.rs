@@ -4,12 +4,12 @@
 //! is in a time namespace (`vvar_fault` in lib/vdso/datastore.c). A clock that is read half here and half there is
 //! wrong, or ends in SIGBUS. A call of the vDSO takes less than a microsecond, so the thread runs on for a moment.
 
-use super::tasks;
-use super::{TraceeError, Turn, cpu_clocks};
+use super::{TraceeError, Turn, tasks};
 use crate::image::Vma;
-use linux::proc;
-use linux::process_vm;
+use crate::patches::cpu_clocks;
+use crate::patches::vdso_copy::own_of;
 use linux::ptrace::{self, Regs};
+use linux::{proc, process_vm};
 use std::time::{Duration, Instant};
 
 /// The type of the vDSO's address in auxv(5) (linux/auxvec.h).
@@ -30,28 +30,6 @@ const STACK: u64 = 2048;
 const HANDLER_STACK: u64 = 16 << 10;
 /// The code segment of a 64-bit program (`__USER_CS`).
 const CODE_SEGMENT: u16 = 0x33;
-
-/// Mark of a vDSO that is the copy of another kernel's. The copy leads to this kernel's own vDSO ([`crate::restore`]).
-/// Behind the magic number of an ELF file, where other files have zeros, it has the page of the own vDSO and this
-/// mark.
-const MARK: [u8; 2] = *b"mv";
-const PAGE_AT: std::ops::Range<usize> = 9..14;
-const MARK_AT: std::ops::Range<usize> = 14..16;
-
-/// Writes into a copy where the kernel's own vDSO is.
-pub fn mark_copy(code: &mut [u8], own: u64) {
-    if code.len() >= MARK_AT.end {
-        code[PAGE_AT].copy_from_slice(&(own >> 12).to_le_bytes()[..PAGE_AT.len()]);
-        code[MARK_AT].copy_from_slice(&MARK);
-    }
-}
-
-/// Address of the vDSO to which a copy leads; `None` if it is no copy.
-fn own_of(head: &[u8; 16]) -> Option<u64> {
-    let mut page = [0; 8];
-    page[..PAGE_AT.len()].copy_from_slice(&head[PAGE_AT]);
-    (head[MARK_AT] == MARK).then(|| u64::from_le_bytes(page) << 12)
-}
 
 /// Address of a process' vDSO. If that is the copy of another kernel's, also the address of this kernel's own.
 #[derive(Debug, Clone, Copy)]
@@ -200,16 +178,5 @@ max(itertools.islice(iter(time.monotonic, 0), 10**8))";
             caught
         });
         assert_eq!(in_own_thread.join().expect("no panic"), 0);
-    }
-
-    #[test]
-    fn a_copy_tells_where_the_kernels_own_is() {
-        let mut code = vec![0; 4096];
-        code[..5].copy_from_slice(b"\x7fELF\x02");
-        let leads = |code: &[u8]| own_of(code[..16].try_into().expect("sixteen bytes"));
-        assert_eq!(leads(&code), None);
-        mark_copy(&mut code, 0x7fff_f7fc_5000);
-        assert_eq!(leads(&code), Some(0x7fff_f7fc_5000));
-        assert_eq!(&code[..9], b"\x7fELF\x02\0\0\0\0");
     }
 }

@@ -8,6 +8,8 @@
 //! FUZZ_SECONDS=3600 FUZZ_SEED=7 cargo test --release --test fuzz -- --nocapture
 //! ```
 
+#[path = "../common/mod.rs"]
+mod common;
 #[path = "../roundtrip/harness.rs"]
 #[allow(dead_code, reason = "the other tests use the rest")]
 mod harness;

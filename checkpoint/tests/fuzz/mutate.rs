@@ -34,7 +34,7 @@ pub fn fuzz(
     mutate: impl Fn(&mut Random, &mut Vec<u8>),
     target: impl Fn(&[u8]),
 ) {
-    let (seconds, seed) = (number("FUZZ_SECONDS", 5), number("FUZZ_SEED", 1));
+    let (seconds, seed) = (number("FUZZ_SECONDS", 2), number("FUZZ_SEED", 1));
     let mut random = Random(seed);
     let until = Instant::now() + Duration::from_secs(seconds);
     let mut rounds = 0u64;

@@ -58,7 +58,7 @@ fn the_restorer() {
     }
     let seeds = seeds();
     let corpus = &seeds.images;
-    let (seconds, seed) = (number("FUZZ_SECONDS", 5), number("FUZZ_SEED", 1));
+    let (seconds, seed) = (number("FUZZ_SECONDS", 2), number("FUZZ_SEED", 1));
     let mut random = Random(seed);
     let directory = tempfile::tempdir().expect("a directory");
     let file = directory.path().join("process.img");

@@ -1,12 +1,12 @@
 //! Images to be broken, made by the engine itself, with everything that an image can have in it.
 
+use crate::common::wait::{await_call, until};
 use crate::harness::{Case, Running, descendants, migckpt, victim};
 use crate::huge_pool::Pool;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use std::os::unix::process::CommandExt;
 use std::process::{Command, Stdio};
-use std::time::{Duration, Instant};
 
 /// Images, and the folders whose files they name.
 pub struct Seeds {
@@ -99,9 +99,11 @@ fn saved(running: Running, ways: &[&[&str]]) -> Vec<Vec<u8>> {
 fn small(folders: &mut Vec<Case>) -> Vec<Vec<u8>> {
     let case = Case::new();
     let one = start(&case, Command::new(victim()).args(["exec", "sleep", "100"]));
-    let tree = start(&case, Command::new(victim()).args(["exec", "sh", "-c", "sleep 100 & sleep 100"]));
-    // The pause lets both become the programs that they are to be, and the shell start its children.
-    std::thread::sleep(Duration::from_millis(500));
+    let tree = start(&case, Command::new(victim()).args(["exec", "sh", "-c", "sleep 100 & sleep 100; :"]));
+    until("the children of the shell", || descendants(tree.pid()).len() == 2);
+    for pid in descendants(tree.pid()).into_iter().chain([one.pid()]) {
+        await_call(pid, libc::SYS_clock_nanosleep);
+    }
     let mut images = saved(one, &[&[], &["--compress", "off"]]);
     images.extend(saved(tree, &[&["--tree", "--compress", "off"]]));
     folders.push(case);
@@ -110,12 +112,7 @@ fn small(folders: &mut Vec<Case>) -> Vec<Vec<u8>> {
 
 /// Images of a process that makes its file `ready`.
 fn prepared(case: &Case, running: Running) -> Vec<Vec<u8>> {
-    let deadline = Instant::now() + Duration::from_secs(60);
-    while !case.path("ready").exists() {
-        assert!(Instant::now() < deadline, "it is not ready");
-        std::thread::sleep(Duration::from_millis(10));
-    }
-    std::thread::sleep(Duration::from_millis(100));
+    case.await_ready(running.pid());
     saved(running, &[&["--tree", "--compress", "off"]])
 }
 

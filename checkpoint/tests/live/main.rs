@@ -2,6 +2,8 @@
 //!
 //! `LIVE_ROUNDS` sets the number of rounds, and `LIVE_SEED` the random choices.
 
+#[path = "../common/mod.rs"]
+mod common;
 #[path = "../roundtrip/harness.rs"]
 #[allow(dead_code)]
 mod harness;

@@ -3,7 +3,7 @@
 use checkpoint::image::Vma;
 use checkpoint::inspect::mappings;
 use checkpoint::live::mapping_kind::{Kind, can_come_late, huge_starts, kind};
-use checkpoint::live::{Change, Later, LiveError, Round, Tracker};
+use checkpoint::live::{Change, DeferredPages, LiveError, Round, Tracker};
 use checkpoint::tracee::{Memory, Tracee};
 use linux::pagemap_scan::{IS_FILE, Scanner};
 use std::collections::{BTreeMap, BTreeSet};
@@ -60,7 +60,11 @@ impl Model {
     }
 
     /// A round that leaves pages behind.
-    pub fn round_but(&mut self, tracker: &mut Tracker, later: &mut Later) -> Result<Round, LiveError> {
+    pub fn round_but(
+        &mut self,
+        tracker: &mut Tracker,
+        later: &mut DeferredPages,
+    ) -> Result<Round, LiveError> {
         tracker.round_but(Some(later), |change| {
             self.apply(change);
             Ok(())
@@ -86,7 +90,7 @@ impl Model {
     pub fn compare_late(
         &mut self,
         tracker: &mut Tracker,
-        mut later: Later,
+        mut later: DeferredPages,
         recalls: bool,
         mut hot: impl FnMut(&[u64]) -> Vec<u64>,
     ) -> Result<usize, LiveError> {
@@ -99,7 +103,7 @@ impl Model {
         };
         let last = if recalls {
             tracker.recall(&later);
-            later = Later::default();
+            later = DeferredPages::default();
             tracker.last(&mut each)
         } else {
             let mut scanner = Scanner::open(pid).expect("pagemap");

@@ -4,6 +4,7 @@
 use super::harness::{Case, Running, victim};
 use super::model::Model;
 use super::victims::{can_track, let_go, start};
+use crate::common::wait::{await_state, comes_true};
 use checkpoint::live::Tracker;
 use linux::userfaultfd;
 use std::fs::{self, File};
@@ -16,11 +17,7 @@ use std::time::{Duration, Instant};
 pub fn assert_none(pid: i32) {
     // A process that another test is just starting may have a copy of a descriptor that is open here, until it executes
     // its program. A copy that stays is an error.
-    let deadline = Instant::now() + Duration::from_secs(10);
-    while registered(pid) > 0 && Instant::now() < deadline {
-        std::thread::sleep(Duration::from_millis(5));
-    }
-    assert_eq!(registered(pid), 0, "mappings of {pid} are registered");
+    assert!(comes_true(|| registered(pid) == 0), "mappings of {pid} are registered");
     assert_eq!(armed(pid), 0, "pages of {pid} are armed");
     assert_eq!(descriptors(pid), 0, "a userfaultfd is open in {pid}");
     let status = fs::read_to_string(format!("/proc/{pid}/status")).expect("status");
@@ -55,19 +52,6 @@ fn descriptors(pid: i32) -> usize {
     links.filter(|target| target.to_string_lossy().contains("userfaultfd")).count()
 }
 
-/// Waits until a process waits in a system call again (S), or is stopped as before (T). For both it has to run for a
-/// moment.
-fn await_state(pid: i32, state: char) {
-    for _ in 0..500 {
-        let stat = fs::read_to_string(format!("/proc/{pid}/stat")).expect("stat");
-        if stat.rsplit(") ").next().is_some_and(|rest| rest.starts_with(state)) {
-            return;
-        }
-        std::thread::sleep(Duration::from_millis(10));
-    }
-    panic!("{pid} does not get into state {state}");
-}
-
 /// Everything that the program can see of itself: mappings, signals, descriptors.
 fn visible(pid: i32) -> (String, String, usize) {
     let maps = fs::read_to_string(format!("/proc/{pid}/maps")).expect("maps");
@@ -89,7 +73,7 @@ fn a_waiting_process_is_as_it_was() {
     let begun = Instant::now();
     let seconds = SLEEP.as_secs().to_string();
     let mut sleep = Running(Command::new("sleep").arg(seconds).spawn().expect("starts"));
-    std::thread::sleep(Duration::from_millis(200));
+    await_state(sleep.pid(), 'S');
     let before = visible(sleep.pid());
     for n in 0.. {
         if begun.elapsed() > LAST_LOOK {
@@ -207,7 +191,7 @@ fn no_room_for_a_descriptor_is_an_error() {
         return;
     }
     let sleep = Running(Command::new("sleep").arg("60").spawn().expect("starts"));
-    std::thread::sleep(Duration::from_millis(300));
+    await_state(sleep.pid(), 'S');
     let mut limit = Command::new("prlimit");
     let limited = limit.args(["--nofile=0:0", "--pid", &sleep.pid().to_string()]).status().expect("runs");
     assert!(limited.success());
@@ -234,7 +218,7 @@ fn a_stopped_process_stays_stopped() {
     let sleep = Running(Command::new("sleep").arg("60").spawn().expect("starts"));
     let pid = nix::unistd::Pid::from_raw(sleep.pid());
     nix::sys::signal::kill(pid, nix::sys::signal::Signal::SIGSTOP).expect("stops");
-    std::thread::sleep(Duration::from_millis(100));
+    await_state(sleep.pid(), 'T');
     let mut tracker = Tracker::start(sleep.pid()).expect("tracks");
     Model::default().round(&mut tracker).expect("a round");
     drop(tracker);

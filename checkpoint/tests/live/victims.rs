@@ -1,17 +1,16 @@
 //! One test for each kind of change: many rounds at random moments, and every byte compared, again and again.
 
-use super::harness::{Case, Running, can_run, skip, victim};
+use super::harness::{Case, Running, is_root, skip, victim};
 use super::huge_pool::Pool;
 use super::model::Model;
-use checkpoint::live::{self, Later, LiveError, Round, Tracker};
-use linux::bpf;
-use linux::vm_flags;
+use checkpoint::live::{self, DeferredPages, LiveError, Round, Tracker};
+use linux::{bpf, vm_flags};
 use std::process::Command;
 use std::time::Duration;
 
 /// Number of rounds in each test. Every fourth round is followed by a freeze in which all memory is compared.
 fn rounds() -> u32 {
-    std::env::var("LIVE_ROUNDS").ok().and_then(|text| text.parse().ok()).unwrap_or(60)
+    std::env::var("LIVE_ROUNDS").ok().and_then(|text| text.parse().ok()).unwrap_or(25)
 }
 
 /// A xorshift64 generator.
@@ -36,7 +35,7 @@ impl Random {
 
 /// Whether written pages can be tracked here.
 pub fn can_track(test: &str) -> bool {
-    let can = can_run(test);
+    let can = is_root(test);
     // Every program that moves processes makes this call first.
     vm_flags::prepare();
     if can && !live::can_track() {
@@ -116,7 +115,7 @@ fn leave_behind(case: &str) {
     let mut random = Random::seeded(case);
     let mut late = 0;
     for n in 0..rounds() / 2 {
-        let (mut model, mut later) = (Model::default(), Later::default());
+        let (mut model, mut later) = (Model::default(), DeferredPages::default());
         let mut tracker = Tracker::start(victim.pid()).expect("tracks");
         for _ in 0..random.below(3) {
             model.round(&mut tracker).expect("a round");

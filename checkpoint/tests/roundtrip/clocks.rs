@@ -1,8 +1,9 @@
 //! The clocks that count from boot go on where they were, even if a process is restored later or on a machine with
 //! other clocks.
 
-use super::harness::{Case, Running, can_run, installed, migckpt, run, victim};
-use super::open_files::survives;
+use super::harness::{Case, Running, can_run, installed, migckpt};
+use crate::common::wait::comes_true;
+use crate::files::open_files::survives;
 use checkpoint::image::stream::StreamReader;
 use linux::time_namespace::{self, Offsets};
 use std::fs::{self, File};
@@ -47,15 +48,8 @@ fn restore_elsewhere(case: &Case, offsets: Offsets) -> Running {
 
 /// Waits for more readings than the first `known` ones, and gives all.
 fn await_more(case: &Case, known: usize) -> Vec<([u64; 4], f64)> {
-    let deadline = Instant::now() + Duration::from_secs(60);
-    loop {
-        let all = readings(case);
-        if all.len() > known + 1 {
-            return all;
-        }
-        assert!(Instant::now() < deadline, "it does not go on: {}", case.output());
-        std::thread::sleep(Duration::from_millis(5));
-    }
+    assert!(comes_true(|| readings(case).len() > known + 1), "it does not go on: {}", case.output());
+    readings(case)
 }
 
 /// Saves a process and restores it after a while, once for each machine, whose clocks may differ.
@@ -64,17 +58,13 @@ fn go_on(name: &str, machines: &[Offsets]) {
         return;
     }
     let case = Case::new();
-    let dir = case.dir.path().to_str().expect("UTF-8");
-    let mut running = case.start(victim().to_str().expect("UTF-8"), &["clocks", dir]);
-    case.await_file("ready");
+    let mut running = case.start_victim("clocks");
     let pid = running.pid();
     for (round, &offsets) in machines.iter().enumerate() {
         if round == 0 {
             case.dump(&mut running);
         } else {
-            let image = case.path("img");
-            let done = run(&["dump", &pid.to_string(), "--to", image.to_str().expect("UTF-8")]);
-            assert!(done.status.success(), "dump: {}", String::from_utf8_lossy(&done.stderr));
+            case.save(pid, &[]);
             running.end();
         }
         let (before, saved) = (readings(&case), recorded(&case));
@@ -101,7 +91,7 @@ fn go_on(name: &str, machines: &[Offsets]) {
         assert!(uptime_then >= uptime && uptime_then <= first[1] as f64 / 1e9 + 1.0);
         case.await_restored(pid);
     }
-    fs::write(case.path("go"), b"").expect("lets it go on");
+    case.go();
     let status = running.end();
     assert!(status.success() && case.output().contains("PASS clocks"), "{status}: {}", case.output());
 }
@@ -133,9 +123,11 @@ fn clocks_that_cannot_go_on() {
         Duration::from_secs(101).saturating_sub(Duration::from_nanos(time_namespace::clocks_ns().0)),
     );
     let case = Case::new();
-    let mut running = case.start("setpriv", &["--bounding-set", "-sys_admin", "sleep", "1"]);
-    std::thread::sleep(Duration::from_millis(100));
+    let script = ": >ready; until [ -e go ]; do :; done";
+    let mut running = case.start("setpriv", &["--bounding-set", "-sys_admin", "sh", "-c", script]);
+    case.await_ready(running.pid());
     case.dump(&mut running);
+    case.go();
     let without_rights = |ahead: i64| {
         let mut command = Command::new("setpriv");
         command.args(["--bounding-set", "-sys_admin"]).arg(env!("CARGO_BIN_EXE_migckpt"));
@@ -155,7 +147,7 @@ fn clocks_that_cannot_go_on() {
     let (code, text) = without_rights(-100 * SECOND);
     assert_eq!(code, Some(3), "{text}");
     assert!(text.contains("would go back by 100 s") && text.contains("CAP_SYS_ADMIN"), "{text}");
-    assert!(!super::harness::exists(running.pid()));
+    assert!(!crate::common::wait::exists(running.pid()));
     let (code, text) = without_rights(1000 * SECOND);
     assert_eq!(code, Some(0), "{text}");
     assert!(text.contains("have jumped by 100") && text.contains("CAP_SYS_ADMIN"), "{text}");
@@ -186,13 +178,14 @@ fn clocks_of_cpu_time_go_on() {
     }
     let case = Case::new();
     let mut running = case.start("python3", &["-c", CPU_TIME]);
-    case.await_file("ready");
+    case.await_ready(running.pid());
     let pid = running.pid();
     case.dump(&mut running);
     let mut running = case.restore();
     case.await_restored(pid);
+    // The process reads its clocks for a while in its restored state. Any other time would do.
     std::thread::sleep(Duration::from_millis(300));
-    fs::write(case.path("go"), b"").expect("lets it end");
+    case.go();
     let status = running.end();
     assert!(status.success(), "{status}: {}", case.output());
     assert_eq!(case.output().trim(), "PASS");

@@ -1,5 +1,7 @@
 //! Starts, saves, restores and waits, with deadlines, and leaves nothing behind.
 
+use crate::common::own_pids;
+use crate::common::wait::{await_state, comes_true, until};
 use checkpoint::image::ProcessImage;
 use checkpoint::image::objects::ObjectImage;
 use checkpoint::image::stream::{Compress, Item, Options, StreamReader, StreamWriter};
@@ -12,16 +14,20 @@ use std::fs::{self, File};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Output, Stdio};
 use std::sync::OnceLock;
-use std::time::{Duration, Instant};
-
-/// Longest wait for anything here.
-const LIMIT: Duration = Duration::from_secs(240);
 
 /// Folders in which programs are looked for.
 pub const PROGRAMS: &str = "/usr/bin:/bin";
 
-/// Whether the test can run, which needs root. Records a test that cannot.
+/// The environment variable that names a victim which is built already.
+const VICTIM: &str = "CHECKPOINT_TEST_VICTIM";
+
+/// Whether the test is to go on. `false`: it lacks root, or has passed in a PID namespace of its own ([`own_pids`]).
 pub fn can_run(test: &str) -> bool {
+    is_root(test) && own_pids::enter(|command| _ = command.env(VICTIM, victim()))
+}
+
+/// Whether the test has root. Records a test that has not.
+pub fn is_root(test: &str) -> bool {
     let root = nix::unistd::geteuid().is_root();
     if !root {
         skip(test, "needs root (PIDs of one's choice, ptrace)");
@@ -63,6 +69,9 @@ pub fn migckpt() -> Command {
 pub fn victim() -> &'static Path {
     static PROGRAM: OnceLock<PathBuf> = OnceLock::new();
     PROGRAM.get_or_init(|| {
+        if let Some(built) = std::env::var_os(VICTIM) {
+            return built.into();
+        }
         let profile = Path::new(env!("CARGO_BIN_EXE_migckpt")).parent().expect("target/PROFILE");
         let mut cargo = Command::new(std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into()));
         // Building the whole workspace gives the same features, so that nothing is built again after `cargo test
@@ -119,16 +128,9 @@ impl Running {
 
     /// Waits for the end of the process.
     pub fn end(&mut self) -> ExitStatus {
-        let deadline = Instant::now() + LIMIT;
-        loop {
-            if let Some(status) = self.0.try_wait().expect("waits") {
-                return status;
-            }
-            if Instant::now() > deadline {
-                panic!("process {} does not end; {}", self.pid(), doing(&descendants(self.pid())));
-            }
-            std::thread::sleep(Duration::from_millis(5));
-        }
+        let has_ended = comes_true(|| self.0.try_wait().expect("waits").is_some());
+        assert!(has_ended, "process {} does not end; {}", self.pid(), doing(&descendants(self.pid())));
+        self.0.wait().expect("has ended")
     }
 }
 
@@ -181,11 +183,24 @@ impl Case {
         let running = Running(command.spawn().expect("starts"));
         // Until the program itself has taken over, the process has the descriptors that this one was started with.
         let exe = format!("/proc/{}/exe", running.pid());
-        let deadline = Instant::now() + LIMIT;
-        let other = Path::new(program) != victim();
-        while other && fs::read_link(&exe).is_ok_and(|exe| exe == victim()) && Instant::now() < deadline {
-            std::thread::sleep(Duration::from_millis(2));
+        if Path::new(program) != victim() {
+            until("the program", || !fs::read_link(&exe).is_ok_and(|exe| exe == victim()));
         }
+        running
+    }
+
+    /// Starts a program, and waits until it sleeps.
+    pub fn start_asleep(&self, program: &str, arguments: &[&str]) -> Running {
+        let running = self.start(program, arguments);
+        await_state(running.pid(), 'S');
+        running
+    }
+
+    /// Starts a case of the [`victim`], and waits until it is prepared.
+    pub fn start_victim(&self, name: &str) -> Running {
+        let dir = self.dir.path().to_str().expect("UTF-8");
+        let running = self.start(victim().to_str().expect("UTF-8"), &[name, dir]);
+        self.await_ready(running.pid());
         running
     }
 
@@ -193,14 +208,11 @@ impl Case {
     /// saved, however busy the machine is.
     pub fn start_until_go(&self, program: &Path) -> Running {
         fs::copy("/bin/sh", program).expect("copies");
-        let (begun, deadline) = (self.path("begun"), Instant::now() + LIMIT);
+
         let running =
             self.start(program.to_str().expect("UTF-8"), &["-c", ": >begun; until [ -e go ]; do :; done"]);
         // Before that its linker may still have libraries open.
-        while !begun.exists() {
-            assert!(Instant::now() < deadline, "it has not begun: {}", self.output());
-            std::thread::sleep(Duration::from_millis(2));
-        }
+        self.await_closed("begun", running.pid());
         running
     }
 
@@ -209,12 +221,31 @@ impl Case {
         fs::write(self.path("go"), "").expect("lets it go on");
     }
 
+    /// Runs `migckpt dump` to `img`, with further arguments. Returns its exit status and its errors.
+    pub fn try_save(&self, pid: impl ToString, more: &[&str]) -> (Option<i32>, String) {
+        let mut dump = migckpt();
+        dump.args(["dump", &pid.to_string(), "--to"]).arg(self.path("img")).args(more);
+        let output = dump.stdin(Stdio::null()).output().expect("runs");
+        (output.status.code(), String::from_utf8_lossy(&output.stderr).into_owned())
+    }
+
+    /// Like [`Case::try_save`], which must succeed.
+    #[track_caller]
+    pub fn save(&self, pid: impl ToString, more: &[&str]) {
+        let (code, said) = self.try_save(pid, more);
+        assert_eq!(code, Some(0), "dump: {said}");
+    }
+
+    /// Like [`Case::try_save`], which must name a blocker with these words.
+    #[track_caller]
+    pub fn refuses(&self, pid: impl ToString, more: &[&str], words: &str) {
+        let (code, said) = self.try_save(pid, more);
+        assert!(code == Some(4) && said.contains(words), "no {words:?} with status {code:?}: {said}");
+    }
+
     /// Saves a process to `img`, which ends it.
     pub fn dump(&self, victim: &mut Running) {
-        let mut dump = migckpt();
-        dump.arg("dump").arg(victim.pid().to_string()).arg("--to").arg(self.path("img"));
-        let output = dump.output().expect("runs");
-        assert!(output.status.success(), "dump: {}", String::from_utf8_lossy(&output.stderr));
+        self.save(victim.pid(), &[]);
         assert!(!victim.end().success(), "it has ended before it was saved");
     }
 
@@ -228,17 +259,13 @@ impl Case {
 
     /// Waits until a process that is being restored has been let go.
     pub fn await_restored(&self, pid: i32) {
-        let deadline = Instant::now() + LIMIT;
         let is_let_go = || {
             let exe = fs::read_link(format!("/proc/{pid}/exe"));
             let status = fs::read_to_string(format!("/proc/{pid}/status")).unwrap_or_default();
             exe.is_ok_and(|exe| exe != Path::new(env!("CARGO_BIN_EXE_migckpt")))
                 && status.contains("TracerPid:\t0\n")
         };
-        while !is_let_go() {
-            assert!(Instant::now() < deadline, "it is not restored: {}", self.output());
-            std::thread::sleep(Duration::from_millis(5));
-        }
+        assert!(comes_true(is_let_go), "it is not restored: {}", self.output());
     }
 
     /// Has `change` edit the state of every process in the image `img`.
@@ -293,20 +320,25 @@ impl Case {
     }
 
     pub fn await_file(&self, name: &str) {
-        let deadline = Instant::now() + LIMIT;
-        while !self.path(name).exists() {
-            assert!(Instant::now() < deadline, "there is no {name}: {}", self.output());
-            std::thread::sleep(Duration::from_millis(5));
-        }
+        assert!(comes_true(|| self.path(name).exists()), "there is no {name}: {}", self.output());
+    }
+
+    /// Waits until a process or a descendant has made the file `ready`, and has closed it.
+    pub fn await_ready(&self, pid: i32) {
+        self.await_closed("ready", pid);
+    }
+
+    fn await_closed(&self, name: &str, pid: i32) {
+        self.await_file(name);
+        let has_it = |pid: i32| {
+            let mut files = fs::read_dir(format!("/proc/{pid}/fd")).into_iter().flatten().flatten();
+            files.any(|file| fs::read_link(file.path()).is_ok_and(|path| path.ends_with(name)))
+        };
+        until("the file to be closed", || !has_it(pid) && !descendants(pid).into_iter().any(has_it));
     }
 }
 
 /// Runs `migckpt` to its end.
 pub fn run(arguments: &[&str]) -> Output {
     migckpt().args(arguments).stdin(Stdio::null()).output().expect("runs")
-}
-
-/// Whether the process exists.
-pub fn exists(pid: i32) -> bool {
-    Path::new(&format!("/proc/{pid}")).exists()
 }

@@ -1,10 +1,11 @@
 //! Images that are well-formed and lie: each gives an error that says why, leaves no process, and leaves nothing bound.
 //! Lies outside of fields, and in fields that nobody has thought of, are left to the fuzzer (`fuzz/`).
 
-use super::harness::{Case, can_run, exists, installed, migckpt, own_terminals, run};
-use super::open_files::prepared;
+use super::harness::{Case, can_run, installed, migckpt, own_terminals};
 use super::sockets::SOCKETS;
-use checkpoint::image::shares::ApartImage;
+use crate::common::wait::exists;
+use crate::files::open_files::prepared;
+use checkpoint::image::shares::UnsharedImage;
 use checkpoint::image::sockets::{Ids, Listening, Peer, SocketImage, SocketOption};
 use checkpoint::image::{EpollTarget, FileKind, PosixTimer, ProcessImage, ZombieImage};
 use std::fs;
@@ -15,7 +16,7 @@ const PROGRAM: &str = r#"
 a, b = socket.socketpair(); c, d = socket.socketpair(AF_UNIX, SOCK_DGRAM); spare = os.open("/dev/null", os.O_RDONLY)
 rights(a, b"with a file", [spare]); os.close(spare); c.send(b"datagram")
 listening = socket.socket(AF_UNIX); listening.bind("name"); listening.listen(3)
-abstract = socket.socket(AF_UNIX, SOCK_DGRAM); abstract.bind("\0lies-%d" % os.getpid())
+abstract = socket.socket(AF_UNIX, SOCK_DGRAM); abstract.bind("\0lies-%d" % int.from_bytes(os.urandom(4), "big"))
 tcp = socket.socket(); tcp.bind(("127.0.0.1", 0)); tcp.listen(4)
 near = socket.create_connection(tcp.getsockname()); far, _ = tcp.accept(); near.send(b"over tcp")
 waiting = socket.create_connection(tcp.getsockname())
@@ -287,7 +288,7 @@ fn of_processes() -> Vec<(&'static str, Lie)> {
         (
             "a thread apart with nobody",
             Box::new(|images| {
-                images[0].threads[0].apart = ApartImage { fs_with: 4_000_000, ..ApartImage::default() };
+                images[0].threads[0].apart = UnsharedImage { fs_with: 4_000_000, ..UnsharedImage::default() };
             }),
         ),
         ("no threads", Box::new(|images| images[1].threads.clear())),
@@ -304,9 +305,7 @@ fn images_that_lie() {
     let case = Case::new();
     let mut running = prepared(&case, &format!("{SOCKETS}{PROGRAM}"));
     let pid = running.pid();
-    let image = case.path("img");
-    let done = run(&["dump", &pid.to_string(), "--tree", "--to", image.to_str().expect("UTF-8")]);
-    assert!(done.status.success(), "dump: {}", String::from_utf8_lossy(&done.stderr));
+    case.save(pid, &["--tree"]);
     running.end();
     let ports = fs::read_to_string(case.path("ports")).expect("the ports");
     let ports: Vec<u16> = ports.split(' ').map(|port| port.parse().expect("a port")).collect();
@@ -336,7 +335,7 @@ fn images_that_lie() {
     }
     // The unchanged image still can be restored.
     let mut restored = case.restore();
-    fs::write(case.path("go"), b"").expect("lets it go on");
+    case.go();
     assert!(restored.end().success(), "{}", case.output());
     assert_eq!(case.output(), "as it was\n");
 }

@@ -2,12 +2,12 @@
 //! if it is killed.
 
 use super::harness::skip;
+use crate::common::wait::comes_true;
 use nix::fcntl::{FcntlArg, fcntl};
 use std::fs::{self, File};
 use std::io::Write;
 use std::os::unix::process::CommandExt;
 use std::process::{Child, Command, Stdio};
-use std::time::{Duration, Instant};
 
 /// Huge pages that nobody else uses until this is dropped.
 ///
@@ -65,11 +65,7 @@ impl Pool {
 
     /// Waits until `pages` pages are free: the pages of a process come back when it is gone.
     pub fn await_free(&self, pages: u64) {
-        let deadline = Instant::now() + Duration::from_secs(10);
-        while self.free() != pages {
-            assert!(Instant::now() < deadline, "{} huge pages are free, not {pages}", self.free());
-            std::thread::sleep(Duration::from_millis(5));
-        }
+        assert!(comes_true(|| self.free() == pages), "{} huge pages are free, not {pages}", self.free());
     }
 }
 

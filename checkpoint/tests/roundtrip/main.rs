@@ -1,41 +1,24 @@
 //! Processes that are saved by `migckpt dump` and brought back by `migckpt restore`. The victims (examples/victim)
 //! check themselves, real programs are compared with an undisturbed run, and a failure leaves nothing behind.
 
-mod aio;
-mod changed_files;
 mod clocks;
-mod descriptors;
-mod gone_programs;
+#[path = "../common/mod.rs"]
+mod common;
+mod files;
 mod harness;
 mod hostile;
-mod huge_pages;
 mod huge_pool;
-mod inet;
 mod memberships;
-mod nameless;
-mod objects;
-mod open_files;
+mod memory;
 mod ordinary_user;
 mod other_cpus;
-mod others;
-mod pipes;
 mod programs;
 mod refusals;
 mod released;
-mod reports;
 mod scale;
-mod shared_memory;
-mod shares;
 mod sockets;
-mod terminals;
 mod tight_limits;
 mod traceless;
 mod trees;
-mod trees_edges;
-mod trees_leaders;
-mod trees_memory;
-mod urings;
-mod vdso;
 mod victims;
 mod waits;
-mod watching;

@@ -1,8 +1,10 @@
 //! Memberships of a process on its machine: its login and its control groups.
 
 use super::harness::{Case, can_run, installed, skip};
-use super::open_files::{prepared, survives};
+use crate::common::wait::until;
+use crate::files::open_files::{prepared, survives};
 use std::fs;
+use std::hash::{BuildHasher, RandomState};
 use std::path::PathBuf;
 
 /// A process that had no login may get one from the kernel (pam_loginuid(8)).
@@ -44,7 +46,8 @@ fn a_control_group_that_is_gone() {
     if !can_run(test) || !installed(test, "python3") {
         return;
     }
-    let group = groups().map(|all| Group(all.join(format!("migckpt-test-{}", std::process::id()))));
+    let name = format!("migckpt-test-{:x}", RandomState::new().hash_one(0));
+    let group = groups().map(|all| Group(all.join(name)));
     let Some(group) = group.filter(|group| fs::create_dir(&group.0).is_ok()) else {
         return skip(test, "no control group can be made");
     };
@@ -59,12 +62,10 @@ fn a_control_group_that_is_gone() {
     assert!(now.contains("migckpt-test-"), "it is in its group again: {now}");
     drop(restored);
     // The kernel releases a group when its last process has been waited for.
-    while fs::remove_dir(&group.0).is_err() {
-        std::thread::sleep(std::time::Duration::from_millis(5));
-    }
+    until("the group to be free", || fs::remove_dir(&group.0).is_ok());
     restored = case.restore();
     case.await_restored(pid);
-    fs::write(case.path("go"), b"").expect("lets it go on");
+    case.go();
     assert!(restored.end().success(), "{}", case.output());
     let said = case.output();
     assert!(said.contains("its control groups are gone") && said.contains("migckpt-test-"), "{said}");

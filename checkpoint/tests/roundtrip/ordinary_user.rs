@@ -1,7 +1,8 @@
 //! An ordinary user who saves and restores processes; and PIDs that are taken.
 
 use super::harness::{Case, can_run, installed, migckpt, run, skip, victim};
-use super::open_files::prepared;
+use crate::common::wait::comes_true;
+use crate::files::open_files::prepared;
 use std::fs;
 use std::os::unix::process::CommandExt;
 use std::process::{Command, Stdio};
@@ -56,12 +57,9 @@ touch go; wait $r"#;
     assert_eq!(done.status.code(), Some(9), "{} {}", String::from_utf8_lossy(&done.stderr), case.output());
     let errors = fs::read_to_string(case.path("errors")).expect("what it said");
     assert!(errors.contains("in a PID namespace of its own; here it is process"), "{errors}");
-    let deadline = std::time::Instant::now() + std::time::Duration::from_secs(60);
+
     let out = || fs::read_to_string(case.path("out")).expect("its output");
-    while !out().ends_with("the child\n") {
-        assert!(std::time::Instant::now() < deadline, "{}", out());
-        std::thread::sleep(std::time::Duration::from_millis(10));
-    }
+    assert!(comes_true(|| out().ends_with("the child\n")), "{}", out());
     let lines: Vec<String> = out().lines().map(str::to_string).collect();
     assert_eq!(lines[0], lines[1]);
 }
@@ -77,12 +75,11 @@ fn a_number_that_is_taken() {
     let running = prepared(&case, program);
     let (pid, image) = (running.pid().to_string(), case.path("img"));
     let image = image.to_str().expect("UTF-8");
-    let done = run(&["dump", &pid, "--to", image, "--leave-running"]);
-    assert!(done.status.success(), "{}", String::from_utf8_lossy(&done.stderr));
+    case.save(&pid, &["--leave-running"]);
     let refused = run(&["restore", image]);
     let text = String::from_utf8_lossy(&refused.stderr).into_owned();
     assert!(refused.status.code() == Some(4) && text.contains("--own-pids"), "{text}");
-    fs::write(case.path("go"), "").expect("lets both go on");
+    case.go();
     let done = run(&["restore", image, "--own-pids"]);
     assert!(done.status.success(), "{}", String::from_utf8_lossy(&done.stderr));
     drop(running);

@@ -1,10 +1,10 @@
 //! CPUs that lack something, and programs of another architecture.
 
 use super::harness::{Case, can_run, installed, run, skip};
+use crate::common::wait::await_state;
 use std::fs;
 use std::path::Path;
 use std::process::Command;
-use std::time::Duration;
 
 #[test]
 fn a_cpu_that_lacks_instructions() {
@@ -12,9 +12,9 @@ fn a_cpu_that_lacks_instructions() {
         return;
     }
     let case = Case::new();
-    let mut running = case.start("sleep", &["2"]);
-    std::thread::sleep(Duration::from_millis(200));
+    let mut running = case.start_until_go(&case.path("program"));
     case.dump(&mut running);
+    case.go();
     let image = case.path("img");
     let image = image.to_str().expect("UTF-8");
     // The image asks for AMD's 3DNow!, which no CPU has that can run this test.
@@ -58,12 +58,9 @@ fn a_32_bit_program() {
         return skip(test, "this kernel runs no 32-bit programs");
     };
     let running = super::harness::Running(child);
-    std::thread::sleep(Duration::from_millis(200));
-    let refused =
-        run(&["dump", &running.pid().to_string(), "--to", case.path("img").to_str().expect("UTF-8")]);
-    let said = String::from_utf8_lossy(&refused.stderr).into_owned();
-    assert_eq!(refused.status.code(), Some(4), "{said}");
-    assert!(said.contains("it is a 32-bit program"), "{said}");
+    await_state(running.pid(), 'S');
+    case.refuses(running.pid(), &[], "it is a 32-bit program");
+    await_state(running.pid(), 'S');
     let status = fs::read_to_string(format!("/proc/{}/status", running.pid())).expect("it runs on");
-    assert!(status.contains("State:\tS") && status.contains("TracerPid:\t0"), "{status}");
+    assert!(status.contains("TracerPid:\t0"), "{status}");
 }

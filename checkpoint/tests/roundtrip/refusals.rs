@@ -1,14 +1,16 @@
 //! Processes that cannot be saved or restored: the reason is named, no process is left, and the image stays as it was.
 //! And how restored processes end.
 
-use super::harness::{Case, can_run, exists, migckpt, run};
+use super::harness::{Case, can_run, migckpt, run};
+use crate::common::wait::{await_state, exists};
 use std::fs;
 use std::process::Stdio;
-use std::time::{Duration, Instant};
+
+/// Python code that waits for the file `go`.
+const UNTIL_GO: &str = "import os, time\nwhile not os.path.exists('go'): time.sleep(0.01)\n";
 
 fn saved(case: &Case, program: &str, arguments: &[&str]) -> i32 {
-    let mut running = case.start(program, arguments);
-    std::thread::sleep(Duration::from_millis(200));
+    let mut running = case.start_asleep(program, arguments);
     let pid = running.pid();
     case.dump(&mut running);
     pid
@@ -26,7 +28,7 @@ fn a_number_in_use() {
         return;
     }
     let case = Case::new();
-    let pid = saved(&case, "sleep", &["1"]);
+    let pid = saved(&case, "sleep", &["300"]);
     let first = case.restore();
     case.await_restored(pid);
     let (code, text) = restore(&case, &[]);
@@ -40,12 +42,12 @@ fn its_end_is_its_own() {
     if !can_run("its_end_is_its_own") {
         return;
     }
-    let case = Case::new();
-    saved(&case, "python3", &["-c", "import time,os;time.sleep(0.6);os._exit(77)"]);
-    assert_eq!(restore(&case, &[]).0, Some(77));
-    let case = Case::new();
-    saved(&case, "python3", &["-c", "import time,os;time.sleep(0.6);os.kill(os.getpid(),15)"]);
-    assert_eq!(restore(&case, &[]).0, Some(128 + 15));
+    for (end, status) in [("os._exit(77)", 77), ("os.kill(os.getpid(), 15)", 128 + 15)] {
+        let case = Case::new();
+        saved(&case, "python3", &["-c", &format!("{UNTIL_GO}{end}")]);
+        case.go();
+        assert_eq!(restore(&case, &[]).0, Some(status));
+    }
 }
 
 #[test]
@@ -54,10 +56,9 @@ fn signals_are_passed_on() {
         return;
     }
     let case = Case::new();
-    let pid = saved(&case, "sleep", &["30"]);
+    let pid = saved(&case, "sleep", &["300"]);
     let mut restored = case.restore();
-    std::thread::sleep(Duration::from_millis(500));
-    assert!(exists(pid));
+    case.await_restored(pid);
     nix::sys::signal::kill(nix::unistd::Pid::from_raw(restored.pid()), nix::sys::signal::Signal::SIGTERM)
         .expect("signals");
     assert_eq!(restored.end().code(), Some(128 + 15));
@@ -70,7 +71,7 @@ fn detached_it_goes_on_alone() {
         return;
     }
     let case = Case::new();
-    let pid = saved(&case, "sleep", &["30"]);
+    let pid = saved(&case, "sleep", &["300"]);
     let (code, text) = restore(&case, &["--detach"]);
     assert_eq!(code, Some(0), "{text}");
     assert!(exists(pid));
@@ -86,16 +87,16 @@ fn a_stopped_process_stays_stopped() {
         return;
     }
     let case = Case::new();
-    let mut running = case.start("sleep", &["1"]);
-    std::thread::sleep(Duration::from_millis(200));
+    let mut running = case.start_asleep("python3", &["-c", UNTIL_GO]);
     let pid = nix::unistd::Pid::from_raw(running.pid());
     nix::sys::signal::kill(pid, nix::sys::signal::Signal::SIGSTOP).expect("stops");
-    std::thread::sleep(Duration::from_millis(100));
+    await_state(pid.as_raw(), 'T');
     case.dump(&mut running);
+    case.go();
     let mut restored = case.restore();
-    std::thread::sleep(Duration::from_millis(1500));
-    let status = fs::read_to_string(format!("/proc/{pid}/status")).expect("status");
-    assert!(status.contains("State:\tT"), "{status}");
+    case.await_restored(pid.as_raw());
+    // A process that ran would find `go`, and end.
+    await_state(pid.as_raw(), 'T');
     nix::sys::signal::kill(pid, nix::sys::signal::Signal::SIGCONT).expect("continues");
     assert!(restored.end().success());
 }
@@ -106,7 +107,7 @@ fn a_damaged_image() {
         return;
     }
     let case = Case::new();
-    let pid = saved(&case, "sleep", &["30"]);
+    let pid = saved(&case, "sleep", &["300"]);
     let file = case.path("img/process.img");
     let whole = fs::read(&file).expect("reads the image");
     let step = whole.len() / 12 + 1;
@@ -135,8 +136,10 @@ fn a_replaced_file() {
     }
     let case = Case::new();
     let program = case.path("program");
-    fs::copy("/bin/sleep", &program).expect("copies");
-    let pid = saved(&case, program.to_str().expect("UTF-8"), &["2"]);
+    let mut running = case.start_until_go(&program);
+    let pid = running.pid();
+    case.dump(&mut running);
+    case.go();
     let other = case.path("other");
     fs::copy("/bin/cat", &other).expect("copies");
     fs::rename(&other, &program).expect("replaces");
@@ -147,7 +150,7 @@ fn a_replaced_file() {
     assert!(text.contains("/program has "), "{text}");
     assert!(!exists(pid));
     // The original program is installed again.
-    fs::copy("/bin/sleep", &other).and_then(|_| fs::rename(&other, &program)).expect("replaces");
+    fs::copy("/bin/sh", &other).and_then(|_| fs::rename(&other, &program)).expect("replaces");
     assert_eq!(restore(&case, &[]).0, Some(0));
 }
 
@@ -165,11 +168,8 @@ fn a_filter_that_asks_a_supervisor() {
         open('ready', 'w'); time.sleep(60)";
     let case = Case::new();
     let running = case.start("python3", &["-c", code]);
-    case.await_file("ready");
-    let done = run(&["dump", &running.pid().to_string(), "--to", case.path("img").to_str().expect("UTF-8")]);
-    let text = String::from_utf8_lossy(&done.stderr).into_owned();
-    assert_eq!(done.status.code(), Some(4), "{text}");
-    assert!(text.contains("its seccomp filter asks a supervisor"), "{text}");
+    case.await_ready(running.pid());
+    case.refuses(running.pid(), &[], "its seccomp filter asks a supervisor");
     assert!(exists(running.pid()));
 }
 
@@ -179,9 +179,8 @@ fn through_a_pipe() {
         return;
     }
     let case = Case::new();
-    let mut running =
-        case.start("python3", &["-c", "import time\nfor i in range(8): print(i,flush=True); time.sleep(.1)"]);
-    std::thread::sleep(Duration::from_millis(300));
+    let code = format!("print('before', flush=True)\n{UNTIL_GO}print('after')");
+    let mut running = case.start_asleep("python3", &["-c", &code]);
     let mut dump = migckpt();
     dump.arg("dump").arg(running.pid().to_string()).args(["--to", "-"]).stdout(Stdio::piped());
     let mut dump = dump.stderr(Stdio::null()).spawn().expect("runs");
@@ -191,9 +190,10 @@ fn through_a_pipe() {
     // Dropping this closes its copy of the pipe, which would otherwise have one more reader.
     drop(command);
     running.end();
+    case.go();
     assert!(dump.wait().expect("waits").success());
     assert!(restore.wait().expect("waits").success());
-    assert_eq!(case.output(), "0\n1\n2\n3\n4\n5\n6\n7\n");
+    assert_eq!(case.output(), "before\nafter\n");
 }
 
 /// Starts a Python program with something that cannot be saved. The dump must name that, and the program must run on.
@@ -205,7 +205,7 @@ fn refused(name: &str, code: &str, words: &str) {
     let end = "\nopen('ready', 'w'); time.sleep(60)";
     let case = Case::new();
     let running = case.start("python3", &["-c", &format!("{begin}{code}{end}")]);
-    case.await_file("ready");
+    case.await_ready(running.pid());
     let image = case.path("img");
     let done = run(&["dump", &running.pid().to_string(), "--to", image.to_str().expect("UTF-8")]);
     let text = String::from_utf8_lossy(&done.stderr).into_owned();
@@ -214,11 +214,7 @@ fn refused(name: &str, code: &str, words: &str) {
     let status = || fs::read_to_string(format!("/proc/{}/status", running.pid())).expect("status");
     assert!(status().contains("TracerPid:\t0"), "{}", status());
     // If the process had to be stopped to be asked, it goes back to sleep when it gets a CPU.
-    let deadline = Instant::now() + Duration::from_secs(10);
-    while !status().contains("State:\tS") {
-        assert!(Instant::now() < deadline, "{}", status());
-        std::thread::sleep(Duration::from_millis(5));
-    }
+    await_state(running.pid(), 'S');
 }
 
 #[test]

@@ -12,7 +12,7 @@ fn survives_twice(name: &str, tree: bool) {
     let image = case.path("img");
     let image = image.to_str().expect("UTF-8");
     let mut running = case.start(victim().to_str().expect("UTF-8"), &[name, dir]);
-    case.await_file("ready");
+    case.await_ready(running.pid());
     let pid = running.pid();
     let number = pid.to_string();
     for _ in 0..2 {
@@ -26,7 +26,7 @@ fn survives_twice(name: &str, tree: bool) {
         running = case.restore();
         case.await_restored(pid);
     }
-    std::fs::write(case.path("go"), b"").expect("lets it go on");
+    case.go();
     let status = running.end();
     let output = case.output();
     assert!(status.success() && output.contains(&format!("PASS {name}")), "{status}: {output}");

@@ -1,7 +1,7 @@
 //! Processes that have as much as a limit allows, or more. A dump must not end one that cannot be restored.
 
 use super::harness::{Case, can_run, installed, migckpt};
-use super::open_files::{prepared, survives};
+use crate::files::open_files::{prepared, survives};
 use std::process::{Command, Output};
 
 /// Runs `migckpt` with a limit of 300 descriptors.

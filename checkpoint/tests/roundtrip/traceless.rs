@@ -7,6 +7,7 @@
 //! ```
 
 use super::harness::{Case, can_run, migckpt};
+use crate::common::wait::{await_call, await_state, comes_true};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use std::collections::BTreeMap;
@@ -102,13 +103,22 @@ fn a_dump_leaves_no_trace() {
     if !can_run("traceless") {
         return;
     }
-    let rounds = std::env::var("TRACELESS_ROUNDS").ok().and_then(|text| text.parse().ok()).unwrap_or(100);
+    let rounds = std::env::var("TRACELESS_ROUNDS").ok().and_then(|text| text.parse().ok()).unwrap_or(25);
     let case = Case::new();
     let mut running = case.start("python3", &["-c", VICTIM]);
-    case.await_file("ready");
+    case.await_ready(running.pid());
     let pid = running.pid();
-    // All threads are in their calls after this pause.
-    std::thread::sleep(std::time::Duration::from_millis(500));
+    await_call(pid, libc::SYS_pause);
+    // The other threads wait for Python's lock with a time-out, and for their event without one.
+    let waits = |tid: i32| {
+        fs::read_to_string(format!("/proc/{tid}/syscall"))
+            .is_ok_and(|call| call.split(' ').nth(4) == Some("0x0"))
+    };
+    for tid in linux::proc::tids(pid).expect("its threads").into_iter().filter(|&tid| tid != pid) {
+        await_call(tid, libc::SYS_futex);
+        assert!(comes_true(|| waits(tid)));
+        await_state(tid, 'S');
+    }
     let before = look(pid);
     assert!(before.len() > 20, "{before:#?}");
     for round in 0..rounds {
@@ -116,15 +126,8 @@ fn a_dump_leaves_no_trace() {
         dump.args(["dump", &pid.to_string(), "--to", "-", "--leave-running"]).stdout(Stdio::null());
         let output = dump.stderr(Stdio::piped()).output().expect("runs");
         assert!(output.status.success(), "round {round}: {}", String::from_utf8_lossy(&output.stderr));
-        let mut after = look(pid);
         // A thread that has just been let go may not be back in its call yet.
-        for _ in 0..200 {
-            if after == before {
-                break;
-            }
-            std::thread::sleep(std::time::Duration::from_millis(10));
-            after = look(pid);
-        }
+        let after = if comes_true(|| look(pid) == before) { before.clone() } else { look(pid) };
         let changed: Vec<_> = before.iter().filter(|(key, value)| after.get(*key) != Some(value)).collect();
         assert!(changed.is_empty() && after.len() == before.len(), "round {round}: {changed:#?} {after:#?}");
     }

@@ -1,6 +1,7 @@
 //! One test for each kernel feature.
 
-use super::harness::{Case, can_run, descendants, exists, run, skip, victim};
+use super::harness::{Case, can_run, descendants, skip};
+use crate::common::wait::{exists, until};
 use std::time::Duration;
 
 /// Prepares a victim, saves and restores it `times` times, and lets it check itself.
@@ -14,34 +15,27 @@ pub fn survives_saved(name: &str, times: usize, arguments: &[&str]) {
         return;
     }
     let case = Case::new();
-    let dir = case.dir.path().to_str().expect("UTF-8");
-    let mut running = case.start(victim().to_str().expect("UTF-8"), &[name, dir]);
-    case.await_file("ready");
+    let mut running = case.start_victim(name);
     let pid = running.pid();
     let save = || {
         let below = descendants(pid);
-        let image = case.path("img");
-        let what = ["dump", &pid.to_string(), "--to", image.to_str().expect("UTF-8")];
-        let done = run(&[&what, arguments].concat());
-        assert!(done.status.success(), "dump: {}", String::from_utf8_lossy(&done.stderr));
+        case.save(pid, arguments);
         // The numbers of ended processes are free when somebody has waited for them.
-        while below.iter().any(|&pid| exists(pid)) {
-            std::thread::sleep(Duration::from_millis(20));
-        }
-        std::thread::sleep(Duration::from_millis(if below.is_empty() { 0 } else { 200 }));
+        until("the end of its descendants", || !below.iter().any(|&pid| exists(pid)));
     };
     save();
     assert!(!running.end().success(), "it has ended before it was saved");
     let mut restored = case.restore();
     for _ in 1..times {
         case.await_restored(pid);
+        // The process runs for a while in its restored state. Any other time would do.
         std::thread::sleep(Duration::from_millis(300));
         save();
         assert_eq!(restored.end().code(), Some(128 + 9), "{}", case.output());
         restored = case.restore();
     }
-    std::thread::sleep(Duration::from_millis(200));
-    std::fs::write(case.path("go"), b"").expect("lets it go on");
+    case.await_restored(pid);
+    case.go();
     let status = restored.end();
     let output = case.output();
     assert!(status.success() && output.contains(&format!("PASS {name}")), "{status}: {output}");
@@ -51,17 +45,8 @@ pub fn survives_saved(name: &str, times: usize, arguments: &[&str]) {
     }
 }
 
-fn survives(name: &str) {
-    survives_times(name, 1);
-}
-
 #[test]
 fn memory() {
-    survives("memory");
-}
-
-#[test]
-fn memory_saved_again_and_again() {
     survives_times("memory", 4);
 }
 
@@ -100,11 +85,6 @@ fn settings() {
 
 #[test]
 fn threads() {
-    survives("threads");
-}
-
-#[test]
-fn threads_saved_again_and_again() {
     survives_times("threads", 4);
 }
 
@@ -136,7 +116,7 @@ fn a_handler_on_an_alternate_stack() {
 
 #[test]
 fn timers() {
-    survives("timers");
+    survives_times("timers", 1);
 }
 
 #[test]
@@ -151,7 +131,7 @@ fn registrations_for_barriers() {
 
 #[test]
 fn files() {
-    survives("files");
+    survives_times("files", 1);
 }
 
 #[test]

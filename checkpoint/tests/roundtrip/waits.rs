@@ -1,32 +1,22 @@
 //! Calls that a freeze interrupts while signals with handlers are pending: each must end as it would without the
 //! freeze.
 
-use super::harness::{Case, can_run, run, victim};
+use super::harness::{Case, can_run, skip};
+use crate::common::wait::await_state;
 use linux::thread_kick::signal_thread;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use std::fs;
-use std::time::{Duration, Instant};
-
-fn await_stop(pid: Pid) {
-    let stopped = || fs::read_to_string(format!("/proc/{pid}/stat")).is_ok_and(|stat| stat.contains(") T "));
-    let deadline = Instant::now() + Duration::from_secs(20);
-    while !stopped() {
-        assert!(Instant::now() < deadline, "process {pid} does not stop");
-        std::thread::sleep(Duration::from_millis(5));
-    }
-}
+use std::time::Duration;
 
 /// Stops a process, and sends each thread a signal whose handler runs when the process goes on. `restored`: the process
 /// is restored first.
 fn with_handlers(restored: bool) {
     let case = Case::new();
-    let dir = case.dir.path().to_str().expect("UTF-8");
-    let mut running = case.start(victim().to_str().expect("UTF-8"), &["handlers", dir]);
-    case.await_file("ready");
+    let mut running = case.start_victim("handlers");
     let pid = Pid::from_raw(running.pid());
     kill(pid, Signal::SIGSTOP).expect("stops");
-    await_stop(pid);
+    await_state(pid.as_raw(), 'T');
     for line in fs::read_to_string(case.path("threads")).expect("threads").lines() {
         let (tid, signal) = line.split_once(' ').expect("two numbers");
         let number: i32 = signal.parse().expect("a number");
@@ -37,13 +27,10 @@ fn with_handlers(restored: bool) {
         case.dump(&mut running);
         running = case.restore();
     } else {
-        let image = case.path("img");
-        let done =
-            run(&["dump", &pid.to_string(), "--leave-running", "--to", image.to_str().expect("UTF-8")]);
-        assert!(done.status.success(), "dump: {}", String::from_utf8_lossy(&done.stderr));
+        case.save(pid, &["--leave-running"]);
     }
-    await_stop(pid);
-    fs::write(case.path("go"), b"").expect("lets it go on");
+    await_state(pid.as_raw(), 'T');
+    case.go();
     kill(pid, Signal::SIGCONT).expect("continues");
     let status = running.end();
     assert!(status.success() && case.output().contains("PASS handlers"), "{status}: {}", case.output());
@@ -67,15 +54,20 @@ fn handlers_in_interrupted_calls_of_the_original() {
 /// longer.
 fn saved_while_it_runs(name: &str) {
     let case = Case::new();
-    let dir = case.dir.path().to_str().expect("UTF-8");
-    let mut running = case.start(victim().to_str().expect("UTF-8"), &[name, dir]);
-    case.await_file("ready");
-    let (pid, image) = (running.pid().to_string(), case.path("img"));
-    fs::write(case.path("go"), b"").expect("lets it go on");
-    for _ in 0..4 {
+    let mut running = case.start_victim(name);
+    let pid = running.pid().to_string();
+    case.go();
+    for round in 0..4 {
         std::thread::sleep(Duration::from_millis(300));
-        let done = run(&["dump", &pid, "--leave-running", "--to", image.to_str().expect("UTF-8")]);
-        assert!(done.status.success(), "dump: {}", String::from_utf8_lossy(&done.stderr));
+        let (code, said) = case.try_save(&pid, &["--leave-running"]);
+        // Its calls wait for four seconds, in which a busy machine makes fewer dumps.
+        if code != Some(0) && said.contains("ended") {
+            if round == 0 {
+                skip(name, "it has ended before its first dump");
+            }
+            break;
+        }
+        assert_eq!(code, Some(0), "dump: {said}");
     }
     let status = running.end();
     assert!(

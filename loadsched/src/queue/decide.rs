@@ -22,21 +22,30 @@ pub fn decide(view: &View<'_>) -> Plan {
     let mut left: Vec<u64> = view.waiting.iter().map(|waiting| waiting.count).collect();
     while let Some(index) = order.first() {
         if left[index] == 0 {
-            order.advance();
+            order.skip();
             continue;
         }
-        match pass.serve(index) {
-            Ok(shares) => {
-                left[index] -= 1;
-                order.charge(&shares);
-            }
-            Err(wait) => {
-                pass.plan.waits[index].get_or_insert(wait);
-                order.advance();
-            }
+        let outcome = pass.serve(index);
+        match &outcome {
+            Ok(Served::Now(shares)) => order.start(shares),
+            Ok(Served::Soon(shares)) => order.promise(shares),
+            // Once there is a reservation, it is this task's or that of one before it.
+            Err(Wait::Room(_) | Wait::Order) if pass.reservation.is_some() => order.stall(),
+            Err(_) => order.skip(),
+        }
+        match outcome {
+            Ok(_) => left[index] -= 1,
+            Err(wait) => _ = pass.plan.waits[index].get_or_insert(wait),
         }
     }
-    pass.plan
+    Plan { stalls: order.into_stalls(), ..pass.plan }
+}
+
+/// The shares that a task gets.
+enum Served {
+    Now(Vec<Share>),
+    /// As soon as the tasks that leave are gone.
+    Soon(Vec<Share>),
 }
 
 /// A plan in the making.
@@ -71,12 +80,12 @@ impl<'a> Pass<'a> {
     }
 
     /// Gives one task of a [`Waiting`] its shares, now or as soon as they are free.
-    fn serve(&mut self, index: usize) -> Result<Vec<Share>, Wait> {
+    fn serve(&mut self, index: usize) -> Result<Served, Wait> {
         let waiting = &self.view.waiting[index];
         let demand = Demand::new(&waiting.shape, self.view.nodes, waiting.allowed);
         if let Some(shares) = self.start(waiting, &demand) {
             self.plan.starts.push((index, shares.clone()));
-            return Ok(shares);
+            return Ok(Served::Now(shares));
         }
         let demand = demand.narrowest();
         self.check(waiting, &demand)?;
@@ -99,7 +108,7 @@ impl<'a> Pass<'a> {
         self.ledger.promise(&shares, waiting.time_ms.map(|time_ms| at_ms.saturating_add(time_ms)));
         self.limits.charge(waiting.limits, limits::sum(&shares));
         self.plan.waits[index].get_or_insert(Wait::Room(Some(at_ms)));
-        Ok(shares)
+        Ok(Served::Soon(shares))
     }
 
     /// Takes free room for a task, if there is some that the reservation does not need.

@@ -2,7 +2,8 @@
 //!
 //! [`decide`] takes tasks in the order of fair share, and starts those that fit. One that does not is promised room
 //! that is being freed, or room is made for it. The first for which neither is possible gets a reservation, and those
-//! behind it are backfilled. `docs/internals/queue-order.md` has the rules.
+//! behind it are backfilled. A user whose next task has waited for a day gets one turn whatever he has used.
+//! `docs/internals/queue-order.md` has the rules.
 
 mod amount;
 mod decide;

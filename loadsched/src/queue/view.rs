@@ -1,6 +1,6 @@
 //! What the queue's decisions are made from, and what they are. Nodes, tasks and limits are named by their places in a [`View`].
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 
 /// The most kinds of counted resources, such as GPUs.
 pub const KINDS: usize = 8;
@@ -132,7 +132,12 @@ pub struct View<'a> {
     pub limits: &'a [Limit],
     /// What users have used.
     pub usage: &'a Usage,
+    /// That of the last [`Plan`].
+    pub stalls: &'a Stalls,
 }
+
+/// The users whose next task waits for room or for its turn, each with the time since when, ms.
+pub type Stalls = BTreeMap<u32, u64>;
 
 /// Why tasks of a [`Waiting`] have not started.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -158,6 +163,8 @@ pub struct Plan {
     pub parks: Vec<usize>,
     /// For each [`Waiting`], why some of its tasks still wait.
     pub waits: Vec<Option<Wait>>,
+    /// For the next [`View`].
+    pub stalls: Stalls,
 }
 
 /// How a task gets more memory.

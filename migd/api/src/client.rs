@@ -95,13 +95,12 @@ impl Client {
         let mut line = serde_json::to_vec(request).map_err(|error| self.lost(&error))?;
         line.push(b'\n');
         if line.len() > MAX_LINE {
-            return Err(ApiError {
-                kind: ErrorKind::Usage,
-                what: "the request is too long".into(),
-                why: format!("it has {} bytes, the limit is {MAX_LINE}", line.len()),
-                next: "shorten the command line".into(),
-                blockers: Vec::new(),
-            });
+            return Err(crate::error(
+                ErrorKind::Usage,
+                "the request is too long",
+                format!("it has {} bytes, the limit is {MAX_LINE}", line.len()),
+                "shorten the command line",
+            ));
         }
         match self.reader.get_mut().write_all(&line) {
             Ok(()) => Ok(()),
@@ -143,13 +142,12 @@ impl Client {
     }
 
     fn lost(&self, why: &dyn std::fmt::Display) -> ApiError {
-        ApiError {
-            kind: ErrorKind::Failed,
-            what: format!("the daemon at {} did not answer", self.path.display()),
-            why: why.to_string(),
-            next: "see its log (`journalctl -u migd`), and try again".into(),
-            blockers: Vec::new(),
-        }
+        crate::error(
+            ErrorKind::Failed,
+            format!("the daemon at {} did not answer", self.path.display()),
+            why.to_string(),
+            "see its log (`journalctl -u migd`), and try again",
+        )
     }
 }
 
@@ -199,15 +197,12 @@ fn is_there(path: &Path, limit: Duration) -> bool {
 }
 
 fn hangs(path: &Path) -> ApiError {
-    ApiError {
-        kind: ErrorKind::Failed,
-        what: format!("the daemon at {} does not answer", path.display()),
-        why:
-            "it says nothing for seconds, on a new connection neither: it hangs, or the machine is very busy"
-                .into(),
-        next: "`systemctl restart migd` costs no job; `journalctl -u migd` has what it did last".into(),
-        blockers: Vec::new(),
-    }
+    crate::error(
+        ErrorKind::Failed,
+        format!("the daemon at {} does not answer", path.display()),
+        "it says nothing for seconds, on a new connection neither: it hangs, or the machine is very busy",
+        "`systemctl restart migd` costs no job; `journalctl -u migd` has what it did last",
+    )
 }
 
 fn no_daemon(path: &Path, error: &io::Error) -> ApiError {
@@ -219,13 +214,7 @@ fn no_daemon(path: &Path, error: &io::Error) -> ApiError {
         ),
         _ => (error.to_string(), format!("check the rights on {}", path.display())),
     };
-    ApiError {
-        kind: ErrorKind::Failed,
-        what: "the local daemon cannot be reached".into(),
-        why,
-        next,
-        blockers: Vec::new(),
-    }
+    crate::error(ErrorKind::Failed, "the local daemon cannot be reached", why, next)
 }
 
 #[cfg(test)]

@@ -19,6 +19,16 @@ pub struct ApiError {
     pub blockers: Vec<Blocker>,
 }
 
+/// Makes an error with everything that a user needs.
+pub fn error(
+    kind: ErrorKind,
+    what: impl Into<String>,
+    why: impl Into<String>,
+    next: impl Into<String>,
+) -> ApiError {
+    ApiError { kind, what: what.into(), why: why.into(), next: next.into(), blockers: Vec::new() }
+}
+
 /// The kinds of failure and their exit codes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]

@@ -21,9 +21,3 @@ pub fn read_text(path: &Path, most: u64) -> io::Result<String> {
         String::from_utf8(bytes).map_err(|_| io::Error::other("it is no text in UTF-8: save it as such"))?;
     Ok(text.strip_prefix('\u{feff}').map(String::from).unwrap_or(text))
 }
-
-/// Shortens what a user has typed to what an error should repeat.
-pub fn shortened(text: &str) -> String {
-    const MOST: usize = 80;
-    text.char_indices().nth(MOST).map_or_else(|| text.into(), |(end, _)| format!("{}…", &text[..end]))
-}

@@ -25,9 +25,11 @@ mod response;
 mod snapshot;
 pub mod spelling;
 
-pub use error::{ApiError, Blocker, ErrorKind};
-pub use limits::{MAX_COMMAND, MAX_PLACES, MAX_TEXT, is_job_name, program_of, shortened_command};
-pub use request::{Checkpointing, Inheritance, JobSpec, MigrateRequest, NodeSwitch, Request, Will};
+pub use error::{ApiError, Blocker, ErrorKind, error};
+pub use limits::{MAX_COMMAND, MAX_PLACES, MAX_TEXT, is_job_name, program_of, shortened, shortened_command};
+pub use request::{
+    Checkpointing, JobSpec, MigrateRequest, NodeSwitch, Request, TakeoverOrder, TakeoverRecord,
+};
 pub use response::{CheckpointInfo, DoctorCheck, Explanation, Response, WhyCandidate, WhyReport};
 pub use snapshot::{FreezeInfo, MigrationInfo, NodeInfo, PostCopyInfo, ProcessInfo, RoundInfo, Snapshot};
 

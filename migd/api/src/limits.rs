@@ -9,6 +9,12 @@ pub const MAX_PLACES: usize = 1024;
 /// How much of a command line is kept for lists, bytes. `/proc/PID/cmdline` is read to the same limit.
 pub const MAX_COMMAND: usize = 4096;
 
+/// Shortens what a user has typed to what an error should repeat.
+pub fn shortened(text: &str) -> String {
+    const MOST: usize = 80;
+    text.char_indices().nth(MOST).map_or_else(|| text.into(), |(end, _)| format!("{}…", &text[..end]))
+}
+
 impl Request {
     /// The length of the longest text in the request that would be looked up, kept or repeated, bytes. Command lines do
     /// not count: they are cut.
@@ -21,7 +27,7 @@ impl Request {
                 let folder = spec.checkpoints.as_ref().map_or(0, |wish| wish.folder.len());
                 one(&spec.name).max(one(&spec.start_on)).max(places).max(folder)
             }
-            Request::Bequeath(will) => will.series.len(),
+            Request::AllowTakeover(record) => record.series.len(),
             Request::Migrate(request) => longest(&[&request.what, &request.to]),
             Request::Explain { what, to } => longest(&[what, to]),
             Request::Checkpoint { what, folder, .. } => longest(&[what, folder]),

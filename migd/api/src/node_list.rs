@@ -1,6 +1,17 @@
-//! Lists of nodes as Slurm writes them: `node[1-3,07],gpu`.
+//! Names of nodes, and lists of them as Slurm writes them: `node[1-3,07],gpu`.
 
-use crate::MAX_PLACES;
+use crate::{MAX_PLACES, NodeInfo};
+
+/// The node that a user means by its name, number or address. `here` and `home` mean the node called `own`.
+pub fn find<'a>(nodes: &'a [NodeInfo], own: &str, text: &str) -> Option<&'a NodeInfo> {
+    nodes.iter().find(|node| match text {
+        "here" | "home" => node.name == own,
+        _ => {
+            let ip = node.address.rsplit_once(':').map(|(ip, _)| ip);
+            node.name == text || node.number.to_string() == text || node.address == text || ip == Some(text)
+        }
+    })
+}
 
 /// The words of a list, with each range in brackets written out.
 pub fn expand(list: &str) -> Result<Vec<String>, String> {
@@ -13,7 +24,7 @@ pub fn expand(list: &str) -> Result<Vec<String>, String> {
     due.reverse();
     let mut words = Vec::new();
     while let Some(word) = due.pop() {
-        let wrong = || format!("`{}` is no list of nodes (like node[1-3,7])", crate::files::shortened(&word));
+        let wrong = || format!("`{}` is no list of nodes (like node[1-3,7])", crate::shortened(&word));
         let Some((before, rest)) = word.split_once('[') else {
             words.extend(Some(word).filter(|word| !word.is_empty()));
             continue;

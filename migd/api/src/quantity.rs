@@ -1,6 +1,6 @@
 //! Sizes and times, as users write and read them.
 
-use crate::files::shortened;
+use crate::shortened;
 use std::time::Duration;
 
 /// Reads a time as systemd or Slurm write it: `500ms`, `1h30m`, `2 hours`, `1:30:00` or `2-12:00`. A bare number is seconds.

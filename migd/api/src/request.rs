@@ -154,7 +154,8 @@ pub enum Request {
         is_named: bool,
     },
     /// Lets other nodes take a job over if this one dies. It must be said again after a restart of the daemon.
-    Bequeath(Will),
+    #[serde(rename = "bequeath")]
+    AllowTakeover(TakeoverRecord),
     /// Asks for a link that logs the caller in to the web page, once. Answered with [`Response::WebLogin`].
     WebLogin,
 }
@@ -236,14 +237,14 @@ pub struct Checkpointing {
     pub restarts: bool,
 }
 
-/// A job's will: the facts that another node needs to go on with the job.
+/// The facts that another node needs to go on with the job.
 #[derive(Clone, Serialize, Deserialize)]
-pub struct Will {
+pub struct TakeoverRecord {
     /// The job's first process, at its home.
     pub pid: i32,
     /// The folder or URL of its checkpoints.
     pub series: String,
-    /// How long it runs without a renewal of its lease, milliseconds. 0: the job has ended, and the will is void.
+    /// How long it runs without a renewal of its lease, milliseconds. 0: the job has ended, and the takeover record is void.
     pub lease_ms: u64,
     /// Time between two of its checkpoints, milliseconds.
     pub every_ms: u64,
@@ -256,17 +257,20 @@ pub struct Will {
     pub is_handed_on: bool,
 }
 
-impl std::fmt::Debug for Will {
+impl std::fmt::Debug for TakeoverRecord {
     fn fmt(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        out.debug_struct("Will").field("pid", &self.pid).field("series", &self.series).finish_non_exhaustive()
+        out.debug_struct("TakeoverRecord")
+            .field("pid", &self.pid)
+            .field("series", &self.series)
+            .finish_non_exhaustive()
     }
 }
 
 /// A daemon's order to take a job over.
 #[derive(Debug, Serialize, Deserialize)]
-pub struct Inheritance {
-    /// The job's will.
-    pub will: Will,
+pub struct TakeoverOrder {
+    /// The job's takeover record.
+    pub record: TakeoverRecord,
     /// The job's user.
     pub uid: u32,
     /// The name of the daemon's node.

@@ -6,7 +6,7 @@
 ///
 /// ```text
 /// 0..6   b"migd/1"
-/// 6      kind: 0 peer (daemon to daemon), 1 session (shepherd to shepherd), 2 lane (of a session),
+/// 6      kind: 0 peer (daemon to daemon), 1 session (shepherd to shepherd), 2 page stream (of a session),
 ///        3 a session that does not come, 4 join (a new node), 5 the batch queue
 /// 7      0
 /// 8..24  the session's token (16 random bytes); from a peer, the time on its clock
@@ -28,7 +28,7 @@ pub enum PreambleKind {
     /// A session from shepherd to shepherd.
     Session,
     /// A further connection of a session, for the contents of pages.
-    Lane,
+    PageStream,
     /// The message that an announced session will not come.
     Withdrawn,
     /// A new node asks for the cluster key: see [`crate::join`].
@@ -48,7 +48,7 @@ impl Preamble {
         out[6] = match self.kind {
             PreambleKind::Peer => 0,
             PreambleKind::Session => 1,
-            PreambleKind::Lane => 2,
+            PreambleKind::PageStream => 2,
             PreambleKind::Withdrawn => 3,
             PreambleKind::Join => 4,
             PreambleKind::Queue => 5,
@@ -65,7 +65,7 @@ impl Preamble {
         let kind = match bytes[6] {
             0 => PreambleKind::Peer,
             1 => PreambleKind::Session,
-            2 => PreambleKind::Lane,
+            2 => PreambleKind::PageStream,
             3 => PreambleKind::Withdrawn,
             4 => PreambleKind::Join,
             5 => PreambleKind::Queue,

@@ -32,7 +32,6 @@ pub fn keep_digests_in(folder: PathBuf) {
     let _ = FOLDER.set(folder);
 }
 
-/// One state of one file.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct FileState {
     slot: u64,

@@ -10,21 +10,20 @@
 //! The fork server has one thread, and knows neither the cluster key nor any job. It ends with the daemon, or when it
 //! has had nothing to do for a minute. Its shepherds go on. Without a fork server, the daemon starts `migd`.
 //!
-//! A new shepherd waits for a last word of the daemon's. If the daemon has given up waiting for it, it ends.
+//! A new shepherd waits for a last message of the daemon's. If the daemon has given up waiting for it, it ends.
 //!
 //! All shepherds of a node have the same layout of memory. guest-init is therefore started as a program of its own: guests
 //! with the rights of root can see the layout of their PID 1, and learn nothing about the shepherds from it.
 
-pub(crate) mod title;
-
-use crate::home::{self, HomeArgs};
-use crate::host::{self, HostArgs, SESSION_FD};
-use crate::sandbox::{receive, receive_files, send, send_files, wait_readable};
+use crate::home;
+use crate::host::{HostArgs, SESSION_FD, start};
+use crate::job::HomeArgs;
 use anyhow::{Context, bail};
 use clap::Parser;
 use linux::close_range::place;
 use linux::fork::{Side, fork};
 use linux::{fd, vm_flags, wait};
+use machine::priority;
 use nix::errno::Errno;
 use nix::fcntl::{FcntlArg, fcntl};
 use nix::poll::{PollFd, PollFlags, poll};
@@ -40,11 +39,14 @@ use std::os::unix::net::UnixStream;
 use std::os::unix::process::CommandExt;
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
+use wire::local::{receive, receive_files, send, send_files, wait_readable};
 
 /// How long the fork server waits for work before it ends.
 const IDLE_LIMIT_MS: u16 = 60_000;
+
 /// How long the fork server may take to make a shepherd. On a busy machine, that takes a while.
 const ANSWER_LIMIT: Duration = Duration::from_secs(10);
+
 /// The most bytes that `ps` shows of a shepherd's command line.
 const TITLE_ROOM: usize = 1024;
 
@@ -61,7 +63,7 @@ struct Order {
 #[derive(Debug)]
 pub struct ForkServer(UnixStream);
 
-/// The last word to a new shepherd.
+/// The last message to a new shepherd.
 #[derive(Debug, Serialize, Deserialize)]
 struct Begin;
 
@@ -87,7 +89,7 @@ impl ForkServer {
         send_files(&self.0, &files)?;
         drop(theirs);
         let pid = receive(&ours, Some(ANSWER_LIMIT))?.ok_or(io::ErrorKind::BrokenPipe)?;
-        // The shepherd does nothing before this word. So none is left over if it was not waited for.
+        // The shepherd does nothing before this message. So none is left over if it was not waited for.
         send(&ours, &Begin)?;
         Ok(pid)
     }
@@ -124,15 +126,15 @@ pub fn main() -> anyhow::Result<()> {
     drop(null);
     place(above.as_raw_fd(), SESSION_FD, true)?;
     drop(above);
-    title::set(&["migd", "fork-server"])?;
+    crate::title::set(&["migd", "fork-server"])?;
     vm_flags::prepare();
     linux::bpf::files::prepare();
     let Some((words, session)) = await_order(socket)? else { return Ok(()) };
     // A shepherd gets a session of its own, as one that is started does.
     setsid()?;
-    crate::priority::raise();
+    priority::raise();
     let shown: Vec<&str> = words.iter().map(String::as_str).collect();
-    if let Err(error) = title::set(&shown) {
+    if let Err(error) = crate::title::set(&shown) {
         tracing::debug!(%error, "the shepherd is shown as the fork server");
     }
     match session {
@@ -141,7 +143,7 @@ pub fn main() -> anyhow::Result<()> {
     }
     match Line::try_parse_from(&words[2..])?.role {
         Role::Home(args) => home::main(args),
-        Role::Host(args) => host::main(args),
+        Role::Host(args) => start::main(args),
     }
 }
 

@@ -19,7 +19,6 @@ struct Shared<T> {
     wake: EventFd,
 }
 
-/// The pushing side.
 pub struct Sender<T>(Arc<Shared<T>>);
 
 impl<T> Clone for Sender<T> {
@@ -59,12 +58,10 @@ impl<T> Inbox<T> {
         Ok(Inbox { shared: Arc::new(Shared { queue: Mutex::default(), wake }), children })
     }
 
-    /// Makes a new pushing side.
     pub fn sender(&self) -> Sender<T> {
         Sender(Arc::clone(&self.shared))
     }
 
-    /// The next event, without waiting.
     pub fn pop(&self) -> Option<T> {
         self.shared.queue.lock().pop_front()
     }

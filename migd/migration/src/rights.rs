@@ -1,12 +1,12 @@
 //! The rights of a subtree that is away.
 //!
-//! Home learns only the user and the group of whoever asks for a file, or is born on a host. So a subtree leaves only if these
+//! Home learns only the user and the group of whoever asks for a file, or is forked on a host. So a subtree leaves only if these
 //! tell all of a process' rights, for the whole stay. A guest goes home for each call that changes rights, but not for
 //! execve(2), which must therefore change none.
 
 use api::Blocker;
 use checkpoint::image::CredsImage;
-use linux::in_person::Person;
+use linux::as_user::UserIds;
 use linux::proc::status::Owner;
 use linux::rights::Rights;
 use nix::errno::Errno;
@@ -14,10 +14,13 @@ use nix::errno::Errno;
 /// `CAP_NET_BIND_SERVICE`, `CAP_IPC_LOCK` and `CAP_SYS_NICE`. Administrators give them to the files of interpreters, and they open no
 /// file and no process.
 const HARMLESS: u64 = 1 << 10 | 1 << 14 | 1 << 23;
+
 /// `CAP_DAC_OVERRIDE` and `CAP_DAC_READ_SEARCH`. An ordinary user's access(2) ignores them, and home cannot tell that call from others.
 const OPEN_FILES: u64 = 1 << 1 | 1 << 2;
+
 /// `SECBIT_NOROOT`, with which root's programs get no capabilities.
 const NO_ROOT: u32 = 1;
+
 /// `SECBIT_KEEP_CAPS`, which ends with the program.
 const KEEP_CAPS: u32 = 1 << 4;
 
@@ -49,7 +52,7 @@ impl Users {
     }
 
     /// All users, each with its group.
-    pub fn people(&self) -> Vec<Person> {
+    pub fn people(&self) -> Vec<UserIds> {
         self.0.iter().map(|creds| Rights::of(creds).person).collect()
     }
 

@@ -7,7 +7,7 @@
 
 use crate::launcher_link::LauncherLink;
 use crate::link::{self, Caller, Owner, Stream};
-use crate::server::Service;
+use crate::server::{Dial, Service};
 use crate::store::Location;
 use crate::{Cluster, error};
 use anyhow::{Context, Result, anyhow, bail};
@@ -43,8 +43,8 @@ enum Hail {
 
 /// See the module.
 pub struct Gateway {
-    pub(crate) config: Config,
-    pub(crate) cluster: Arc<dyn Cluster>,
+    config: Config,
+    cluster: Arc<dyn Cluster>,
     launcher: LauncherLink,
     service: Mutex<Option<Service>>,
     /// The node that has served the queue last.
@@ -115,7 +115,12 @@ impl Gateway {
                 }
                 None => return Ok(None),
             };
-            *service = Service::start(self, location).await?;
+            let gateway = Arc::clone(self);
+            let dial: Dial = Arc::new(move |node, caller| {
+                let gateway = Arc::clone(&gateway);
+                Box::pin(async move { gateway.to_launcher(&node, caller).await })
+            });
+            *service = Service::start(&self.config, Arc::clone(&self.cluster), dial, location).await?;
             service.iter().try_for_each(|_| self.remember(&self.config.name))?;
         }
         Ok(service.clone())
@@ -172,7 +177,7 @@ impl Gateway {
     }
 
     /// Connects to the launcher of any node.
-    pub(crate) async fn to_launcher(&self, node: &str, caller: Caller) -> Result<Stream> {
+    async fn to_launcher(&self, node: &str, caller: Caller) -> Result<Stream> {
         match node == self.config.name {
             true => self.launcher.connect(&caller).await,
             false => Ok(self.hail(node, &Hail::Launcher(caller, self.config.name.clone())).await?.0),

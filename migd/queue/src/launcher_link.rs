@@ -89,8 +89,9 @@ async fn serve(cluster: Arc<dyn Cluster>, mut stream: UnixStream) {
     };
     let arrived = |message| match message {
         ToDaemon::Reserved(cpus, bytes) => cluster.set_reserved(cpus, bytes),
-        ToDaemon::Move(pid, node) => {
-            let (moving, to_launcher) = (Arc::clone(&cluster).move_job(pid, node), to_launcher.clone());
+        ToDaemon::Move(pid, node, quota) => {
+            let (moving, to_launcher) =
+                (Arc::clone(&cluster).move_job(pid, node, quota), to_launcher.clone());
             tokio::spawn(async move { to_launcher.send(FromDaemon::Moved(pid, moving.await)) });
         }
     };

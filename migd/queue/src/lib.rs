@@ -17,7 +17,8 @@ mod server;
 mod store;
 
 pub use gateway::Gateway;
-pub use link::{Followed, Offer, Owner, Pulse, Stream, read as read_frame, write as write_frame};
+pub use launcher::make_cpu_group;
+pub use link::{CpuQuota, Followed, Offer, Owner, Pulse, Stream, read as read_frame, write as write_frame};
 
 use api::{ApiError, ErrorKind};
 use std::io;
@@ -48,8 +49,13 @@ pub trait Cluster: Send + Sync {
     fn pulse(&self) -> Pulse;
     /// Notes the CPUs and the bytes of this node that the queue has reserved.
     fn set_reserved(&self, cpus: u32, bytes: u64);
-    /// Moves a process of this node with its descendants, and keeps the balancer from them.
-    fn move_job(self: Arc<Self>, pid: i32, node: String) -> Later<'static, Result<(), String>>;
+    /// Moves a process of this node with its descendants, and keeps the balancer from them. A host holds them to the quota.
+    fn move_job(
+        self: Arc<Self>,
+        pid: i32,
+        node: String,
+        quota: CpuQuota,
+    ) -> Later<'static, Result<(), String>>;
 }
 
 fn error(kind: ErrorKind, what: impl Into<String>, why: impl Into<String>, next: &str) -> ApiError {

@@ -3,7 +3,7 @@
 //! The server connects to the launcher of each node, through that node's daemon. A launcher keeps the end of a run until the server
 //! has it on disk, and tells all that it has when a server connects. So either side can die at any moment.
 
-use queue_api::{Exit, Launch, Placement, Spec, frame};
+use queue_api::{Exit, Launch, Placement, Spec, StepEntry, frame};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -106,9 +106,18 @@ pub enum FromDaemon {
 #[derive(Debug, Serialize, Deserialize)]
 pub enum ToDaemon {
     /// Moves a process with its descendants, and holds it there.
-    Move(i32, String),
+    Move(i32, String, CpuQuota),
     /// See [`Order::Reserved`].
     Reserved(u32, u64),
+}
+
+/// The CPUs that all processes of a task have together on one node.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub struct CpuQuota {
+    /// The task's number.
+    pub task: u64,
+    /// The number of CPUs.
+    pub cpus: u32,
 }
 
 /// What all tasks of a job have in common.
@@ -186,6 +195,8 @@ pub enum RunReport {
     Moved(String, Option<String>),
     /// It cannot be parked, for this reason, and runs on.
     NotSaved(String),
+    /// News of its steps.
+    Steps(Vec<StepEntry>),
 }
 
 /// A run that a launcher has.
@@ -208,6 +219,7 @@ pub struct End {
     pub cpu_ms: u64,
     pub peak_bytes: u64,
     pub note: Option<String>,
+    pub steps: Vec<StepEntry>,
 }
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -1,7 +1,7 @@
 //! The values of all settings that can change while the daemon runs, by name and as text.
 
 use super::limits::{Limits, switch};
-use api::files::shortened;
+use api::shortened;
 use api::{quantity, spelling};
 use loadsched::SettingsError;
 use std::collections::BTreeMap;

@@ -29,6 +29,9 @@ fn the_wait_for_a_move_of_another_home_ends_when_that_goes_down() {
     let two = Node::start(folder.path(), "n2", free_port(), &key, Some(one.port));
     one.wait_for("up", &["n1", "n2"], Duration::from_secs(30));
     two.signal(nix::sys::signal::Signal::SIGSTOP);
+    // Its threads answer until one of them has taken the signal.
+    let pid = nix::unistd::Pid::from_raw(two.daemon.id() as i32);
+    nix::sys::wait::waitpid(pid, Some(nix::sys::wait::WaitPidFlag::WUNTRACED)).expect("it stops");
     let pin = api::Request::Pin { what: "1".into(), node: Some("n1".into()) };
     let answer = format!("{:?}", one.client().call(&pin.at("n2")));
     assert!(answer.contains("NodeDown"), "{answer}");

@@ -135,5 +135,6 @@ fn the_folder_of_ee226f4d_is_taken_over() {
     assert!(decisions > 0 && told >= decisions, "{told} of {decisions}");
     let _other = Node::start_with(folder.path(), "n2", port, &key, &["--speed=10000"]);
     await_some("the saved member", || (node.nodes("up") == ["n1", "n2"]).then_some(()));
-    assert!(!node.log().contains("WARN migd::daemon::registry"), "{}", node.log());
+    let complaints = ["WARN migd::jobs::registry", "is not readable", "could not be saved"];
+    assert!(!complaints.iter().any(|complaint| node.log().contains(complaint)), "{}", node.log());
 }

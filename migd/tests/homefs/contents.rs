@@ -1,7 +1,7 @@
 //! Contents that a host keeps or reads ahead: each change is seen, also one that makes no event.
 
 use crate::support::{Join, Mounted, asked_by, in_public_folder, mounted, shows_changes, text, until};
-use linux::in_person::Person;
+use linux::as_user::UserIds;
 use nix::mount::{MsFlags, mount};
 use std::fs::{self, File, Permissions};
 use std::os::fd::AsRawFd;
@@ -63,7 +63,7 @@ fn a_user_gets_only_what_he_may_read(m: &Mounted) {
     m.arrive();
     let there: Vec<PathBuf> = files.iter().map(|file| m.path(file)).collect();
     let read =
-        Person { uid: 65534, gid: 65534 }.act(|| there.iter().filter(|file| fs::read(file).is_ok()).count());
+        UserIds { uid: 65534, gid: 65534 }.act(|| there.iter().filter(|file| fs::read(file).is_ok()).count());
     assert_eq!(read.expect("a thread"), FILES - (FILES - 1) / 3);
 }
 
@@ -133,19 +133,7 @@ fn what_is_kept_or_read_ahead_is_right() {
 }
 
 /// The first access is a read, after which no write through that mapping changes the file's times.
-const WRITES_UNSEEN: &str = r#"
-import mmap, os, sys
-home, guest = sys.argv[1:]
-def read(root, name):
-    os.statvfs(guest)
-    with open(f"{root}/{name}", "rb") as file: return file.read()
-for number, name in enumerate(os.listdir(home)):
-    for turn in range(3):
-        for _ in range(number % 3): assert read(guest, name) == read(home, name)
-        with open(f"{home}/{name}", "r+b") as file: memory = mmap.mmap(file.fileno(), 0)
-        for _ in range(number % 2 * 2): memory[0] += 1; assert read(guest, name) == memory[:], (name, "mapped")
-        memory[0] += 1; memory.close(); assert read(guest, name) == read(home, name), (name, "closed")
-"#;
+const WRITES_UNSEEN: &str = include_str!("../../../tests/programs/homefs/contents/writes_unseen.py");
 
 #[test]
 fn stores_into_files_of_a_tmpfs_are_seen() {

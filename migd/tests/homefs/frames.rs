@@ -1,11 +1,12 @@
 //! Frames that no kernel would send: neither side may panic, hang, or touch what it was not told to.
 
+use parking_lot::Mutex;
 use std::io::{BufRead, BufReader};
 use std::os::fd::{AsFd, OwnedFd};
 use std::path::Path;
 use std::process::{Command, Stdio};
+use std::sync::Arc;
 use std::sync::mpsc::{Receiver, Sender, channel};
-use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use crate::support::{Join, TOKEN, mounted, unavailable};
@@ -18,11 +19,11 @@ use nix::sys::stat::Mode;
 use proptest::prelude::*;
 use zerocopy::IntoBytes;
 
-struct Collect(Mutex<Sender<Vec<u8>>>);
+struct Collect(Sender<Vec<u8>>);
 
 impl Wire for Collect {
     fn send(&self, frame: Vec<u8>) -> std::io::Result<()> {
-        let _ = self.0.lock().expect("not poisoned").send(frame);
+        let _ = self.0.send(frame);
         Ok(())
     }
 }
@@ -31,7 +32,7 @@ impl Wire for Collect {
 fn request(opcode: u32, unique: u64, nodeid: u64, body: &[u8]) -> Vec<u8> {
     let len = (size_of::<InHeader>() + body.len()) as u32;
     let header = InHeader { len, opcode, unique, nodeid, uid: 65534, gid: 65534, ..InHeader::default() };
-    let walks = vec![Walk { from: nodeid, path: body.to_vec(), open: Some(proto::OpenAhead::Contents) }];
+    let walks = vec![Walk { from: nodeid, path: body.to_vec(), open: Some(proto::Prefetch::Contents) }];
     proto::encode(
         &ToHome::Request(Hints { walks, wants_list: true, ..Hints::default() }),
         &[header.as_bytes(), body],
@@ -54,7 +55,7 @@ fn home_of(root: &Path) -> (Arc<HomeView>, u64, Receiver<Vec<u8>>) {
     let tree: OwnedFd = nix::fcntl::open(root, flags, Mode::empty()).expect("root");
     let home = HomeView::new(tree, vec![], TOKEN).expect("home view");
     let (send, receive) = channel();
-    let connection = home.connect(Arc::new(Collect(Mutex::new(send))));
+    let connection = home.connect(Arc::new(Collect(send)));
     (home, connection, receive)
 }
 
@@ -121,7 +122,7 @@ fn home_survives_anything() {
     alive(&home, connection, &answers);
     assert!(base.path().join("a").exists() && base.path().join("d").is_dir());
     home.disconnect(connection);
-    let again = home.connect(Arc::new(Collect(Mutex::new(channel().0))));
+    let again = home.connect(Arc::new(Collect(channel().0)));
     assert_ne!(again, connection);
     home.deliver(connection, &request(op::GETATTR, 1, 1, &[0; 16]));
     home.release_all();
@@ -190,7 +191,7 @@ impl Wire for Liar {
     fn send(&self, frame: Vec<u8>) -> std::io::Result<()> {
         let Ok((ToHome::Request(_), payload)) = proto::decode(&frame) else { return Ok(()) };
         let unique = Request::parse(payload).expect("whole").header.unique;
-        let mut seed = self.1.lock().expect("not poisoned");
+        let mut seed = self.1.lock();
         *seed += 1;
         let mut dice = crate::support::dice(*seed);
         let stat = Stat {
@@ -224,7 +225,7 @@ impl Wire for Liar {
             &ToHost::Reply(Box::new(Reply { unique, recalls: Vec::new(), facts, result })),
             &[&bytes],
         );
-        if let Some(host) = self.0.lock().expect("not poisoned").as_ref().and_then(|w| w.upgrade()) {
+        if let Some(host) = self.0.lock().as_ref().and_then(|w| w.upgrade()) {
             let _ = host.deliver(out);
         }
         Ok(())
@@ -253,7 +254,7 @@ fn a_lying_home_harms_nobody() {
         let liar = Arc::new(Liar(Mutex::new(None), Mutex::new(42)));
         let host =
             HostView::start(device, liar.clone(), Arc::new(homefs::client::NoHooks)).expect("host view");
-        *liar.0.lock().expect("not poisoned") = Some(Arc::downgrade(&host));
+        *liar.0.lock() = Some(Arc::downgrade(&host));
         for n in 0..300 {
             let path = at.join(format!("f{}", n % 7));
             let _ = std::fs::read(&path);
@@ -286,7 +287,7 @@ fn ask_ourselves(at: &Path) {
     HostView::mount(device.as_fd(), at).expect("mount");
     let _serving = HostView::start(device, Arc::new(Silent), Arc::new(NoHooks)).expect("host view");
     println!("asks");
-    let _ = linux::apart::ask(|| std::fs::metadata(at.join("file")));
+    let _ = linux::private_fds::ask(|| std::fs::metadata(at.join("file")));
 }
 
 #[test]
@@ -312,9 +313,7 @@ fn a_killed_server_ends_whatever_it_asks() {
     std::thread::sleep(Duration::from_millis(200));
     assert_eq!(server.try_wait().expect("its state"), None, "it had an answer");
     server.kill().expect("killed");
-    let ended = (0..500).any(|_| {
-        std::thread::sleep(Duration::from_millis(20));
+    crate::support::until("it waits for its own answer for ever", || {
         server.try_wait().expect("its state").is_some()
     });
-    assert!(ended, "it waits for its own answer for ever");
 }

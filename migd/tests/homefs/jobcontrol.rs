@@ -1,5 +1,7 @@
 //! A background job's terminal reads stop its group at home.
 
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
 use std::fs::{File, OpenOptions};
 use std::io::{Read, Write};
 use std::os::fd::OwnedFd;
@@ -12,24 +14,7 @@ use homefs::HandleKind;
 
 /// A session on a terminal of its own: `bash -m` in the foreground, and a job in the background that
 /// stands for a deputy. The job's first line of output is its process id.
-const SESSION: &str = "import os,sys,time,fcntl,termios,signal\n\
-    os.setsid()\n\
-    fcntl.ioctl(0,termios.TIOCSCTTY,0)\n\
-    job=os.fork()\n\
-    if job==0:\n\
-    \x20 os.setpgid(0,0)\n\
-    \x20 while True: time.sleep(1)\n\
-    os.setpgid(job,job)\n\
-    print(job,flush=True)\n\
-    while True:\n\
-    \x20 pid,st=os.waitpid(job,os.WUNTRACED|os.WCONTINUED)\n\
-    \x20 if os.WIFSTOPPED(st):\n\
-    \x20  print('stopped',os.WSTOPSIG(st),flush=True)\n\
-    \x20  signal.signal(signal.SIGTTOU,signal.SIG_IGN)\n\
-    \x20  time.sleep(.3)\n\
-    \x20  os.tcsetpgrp(0,job)\n\
-    \x20  os.kill(-job,signal.SIGCONT)\n\
-    \x20 if not os.WIFSTOPPED(st) and not os.WIFCONTINUED(st): break\n";
+const SESSION: &str = include_str!("../../../tests/programs/homefs/jobcontrol/session.py");
 
 #[test]
 fn a_background_read_stops_the_job_at_home() {
@@ -66,6 +51,7 @@ fn a_background_read_stops_the_job_at_home() {
         assert_eq!(line(), format!("stopped {}", libc::SIGTTIN));
         thread::sleep(Duration::from_millis(100));
         assert!(!reader.is_finished(), "waits until it is in the foreground");
+        kill(Pid::from_raw(session.id() as i32), Signal::SIGUSR1).expect("told");
         let (mut away, got) = reader.join().expect("reader");
         assert_eq!(got, b"typed\n");
         // /dev/tty is the deputy's terminal.
@@ -74,8 +60,7 @@ fn a_background_read_stops_the_job_at_home() {
         master.write_all(b"again\n").expect("type");
         let mut buffer = [0; 64];
         assert_eq!(away.read(&mut buffer).expect("foreground now"), 6);
-        nix::sys::signal::kill(nix::unistd::Pid::from_raw(job), nix::sys::signal::Signal::SIGKILL)
-            .expect("kill");
+        kill(Pid::from_raw(job), Signal::SIGKILL).expect("kill");
         session.wait().expect("wait");
         let mut echoed = [0; 256];
         let n = master.read(&mut echoed).expect("read");

@@ -16,7 +16,7 @@ fn written_in_turns_while_others_open_it() {
     }
     for join in [Join::Memory, Join::SlowWrites] {
         mounted(join, |m| {
-            fs::write(m.scratch.join("script"), include_str!("../../../tests/programs/mapped.py"))
+            fs::write(m.scratch.join("script"), include_str!("../../../tests/programs/works/mapped.py"))
                 .expect("written");
             let at_home = File::create_new(m.scratch.join("mapped")).expect("created");
             m.home.add_mapped(at_home.into()).expect("handed over");

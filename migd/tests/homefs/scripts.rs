@@ -65,7 +65,7 @@ fn opens_are_refused_as_at_home(m: &Mounted) {
 
 /// Others rotate, empty and write the log, and take it from its user.
 fn strangers_change_a_log(m: &Mounted) {
-    let user = linux::in_person::Person { uid: 1234, gid: 1234 };
+    let user = linux::as_user::UserIds { uid: 1234, gid: 1234 };
     let append = |log: &Path| {
         let write = || File::options().append(true).create(true).open(log)?.write_all(b"line\n");
         user.act(write).expect("a thread").map_err(|error| error.kind())
@@ -158,7 +158,7 @@ fn a_busy_folder_can_be_shut(m: &Mounted) {
 
 /// A compiler checks its folder for temporary files, and a database syncs that of its journal.
 fn rights_to_a_busy_folder_last_until_they_are_taken(m: &Mounted) {
-    let user = linux::in_person::Person { uid: 1234, gid: 1234 };
+    let user = linux::as_user::UserIds { uid: 1234, gid: 1234 };
     let turn = |folder: &Path| {
         let steps = || {
             let made = fs::write(folder.join("new"), "a").and_then(|()| fs::remove_file(folder.join("new")));

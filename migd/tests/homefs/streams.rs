@@ -18,6 +18,8 @@ use nix::sys::stat::Mode;
 use nix::unistd::pipe2;
 
 const SOON: Duration = Duration::from_millis(150);
+/// Limit of the wait for an event that has to come, ms.
+const PATIENCE: u16 = 60_000;
 
 fn pipe() -> (OwnedFd, OwnedFd) {
     pipe2(OFlag::O_CLOEXEC).expect("pipe")
@@ -276,17 +278,7 @@ fn nothing_is_lost_by_an_interruption() {
         let (r, w) = pipe();
         let file = reader(m, r);
         // An alarm every 2 ms, handled and with SA_RESTART off, while data trickles in.
-        let script = "import os,signal,sys\n\
-            signal.signal(signal.SIGALRM,lambda *a:None)\n\
-            signal.siginterrupt(signal.SIGALRM,True)\n\
-            signal.setitimer(signal.ITIMER_REAL,.002,.002)\n\
-            out=b''\n\
-            while True:\n\
-            \x20 d=os.read(0,7)\n\
-            \x20 if not d: break\n\
-            \x20 out+=d\n\
-            signal.setitimer(signal.ITIMER_REAL,0)\n\
-            sys.stdout.buffer.write(out)\n";
+        let script = include_str!("../../../tests/programs/homefs/streams/interrupted.py");
         let child = Command::new("python3")
             .args(["-c", script])
             .stdin(Stdio::from(file))
@@ -318,33 +310,33 @@ fn poll_and_epoll_wake() {
         let mut set = [PollFd::new(file.as_fd(), PollFlags::POLLIN)];
         assert_eq!(poll(&mut set, PollTimeout::ZERO).expect("poll"), 0);
         let mut again = w.try_clone().expect("dup");
+        let started = Instant::now();
         let later = thread::spawn(move || {
             thread::sleep(SOON);
             again.write_all(b"ab").expect("room");
         });
-        let started = Instant::now();
-        assert_eq!(poll(&mut set, PollTimeout::from(5000u16)).expect("poll"), 1);
+        assert_eq!(poll(&mut set, PollTimeout::from(PATIENCE)).expect("poll"), 1);
         assert!(started.elapsed() >= SOON);
         later.join().expect("writer");
 
         let mut events = [EpollEvent::empty(); 4];
-        let soon = EpollTimeout::from(200u16);
+        let (soon, ever) = (EpollTimeout::from(200u16), EpollTimeout::from(PATIENCE));
         let level = Epoll::new(EpollCreateFlags::empty()).expect("epoll");
         level.add(&file, EpollEvent::new(EpollFlags::EPOLLIN, 1)).expect("add");
-        assert_eq!(level.wait(&mut events, soon).expect("wait"), 1);
-        assert_eq!(level.wait(&mut events, soon).expect("wait"), 1, "level stays");
+        assert_eq!(level.wait(&mut events, ever).expect("wait"), 1);
+        assert_eq!(level.wait(&mut events, ever).expect("wait"), 1, "level stays");
         let edge = Epoll::new(EpollCreateFlags::empty()).expect("epoll");
         edge.add(&file, EpollEvent::new(EpollFlags::EPOLLIN | EpollFlags::EPOLLET, 1)).expect("add");
-        assert_eq!(edge.wait(&mut events, soon).expect("wait"), 1);
+        assert_eq!(edge.wait(&mut events, ever).expect("wait"), 1);
         while edge.wait(&mut events, soon).expect("wait") == 1 {}
         w.write_all(b"c").expect("room");
-        assert_eq!(edge.wait(&mut events, soon).expect("wait"), 1, "a new edge");
+        assert_eq!(edge.wait(&mut events, ever).expect("wait"), 1, "a new edge");
         assert_eq!(edge.wait(&mut events, soon).expect("wait"), 0, "only one");
         let mut buffer = [0; 8];
         assert_eq!(file.read(&mut buffer).expect("read"), 3);
         assert_eq!(level.wait(&mut events, soon).expect("wait"), 0);
         drop(w);
-        assert_eq!(edge.wait(&mut events, soon).expect("wait"), 1, "hang-up");
+        assert_eq!(edge.wait(&mut events, ever).expect("wait"), 1, "hang-up");
         assert!(events[0].events().contains(EpollFlags::EPOLLHUP));
     });
 }
@@ -367,7 +359,7 @@ fn select_finds_room_to_write() {
             r.read_exact(&mut [0; 65536]).expect("read");
             r
         });
-        assert_eq!(poll(&mut set, PollTimeout::from(5000u16)).expect("poll"), 1);
+        assert_eq!(poll(&mut set, PollTimeout::from(PATIENCE)).expect("poll"), 1);
         drop(later.join().expect("reader"));
     });
 }

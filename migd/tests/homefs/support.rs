@@ -7,6 +7,7 @@
 //! everything but the test's scratch directory is read-only: no mistake of a test or of the code under test can change
 //! the machine. Directories to mount on are only ever removed with rmdir, which cannot reach into a mount.
 
+use parking_lot::Mutex;
 use std::io::{Read, Write};
 use std::net::{TcpListener, TcpStream};
 use std::os::fd::{AsFd, OwnedFd};
@@ -14,7 +15,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Output, Stdio};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::mpsc::{Sender, channel};
-use std::sync::{Arc, Mutex, OnceLock, Weak};
+use std::sync::{Arc, OnceLock, Weak};
 use std::time::{Duration, Instant};
 
 use homefs::proto;
@@ -113,10 +114,7 @@ struct ToSocket(Mutex<TcpStream>);
 
 impl Wire for ToSocket {
     fn send(&self, frame: Vec<u8>) -> std::io::Result<()> {
-        self.0
-            .lock()
-            .expect("no panic holds it")
-            .write_all(&[&(frame.len() as u32).to_le_bytes()[..], &frame].concat())
+        self.0.lock().write_all(&[&(frame.len() as u32).to_le_bytes()[..], &frame].concat())
     }
 }
 

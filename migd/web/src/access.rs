@@ -82,7 +82,7 @@ pub struct NoLogin;
 
 /// The rules of one site, with its links and logins.
 #[derive(Debug)]
-pub struct Gate {
+pub struct Access {
     is_local: bool,
     has_tls: bool,
     metrics_token: Option<Hash>,
@@ -91,11 +91,11 @@ pub struct Gate {
     logins: Secrets,
 }
 
-impl Gate {
+impl Access {
     /// The rules for a site on loopback (`is_local`) or elsewhere.
-    pub fn new(is_local: bool, has_tls: bool, metrics_token: Option<&str>, lifetimes: Lifetimes) -> Gate {
+    pub fn new(is_local: bool, has_tls: bool, metrics_token: Option<&str>, lifetimes: Lifetimes) -> Access {
         let metrics_token = metrics_token.map(|token| blake3::hash(token.as_bytes()));
-        Gate {
+        Access {
             is_local,
             has_tls,
             metrics_token,
@@ -180,35 +180,35 @@ mod tests {
 
     #[test]
     fn other_sites_are_kept_out() {
-        let gate = Gate::new(true, false, None, LIFETIMES);
+        let access = Access::new(true, false, None, LIFETIMES);
         for host in ["localhost", "LOCALHOST:80", "127.0.0.1:7780", "[::1]:9", "[::1]"] {
             assert!(
-                gate.is_ours(&headers(&[("host", host), ("origin", &format!("http://{host}"))])),
+                access.is_ours(&headers(&[("host", host), ("origin", &format!("http://{host}"))])),
                 "{host}"
             );
         }
         for host in
             ["site.example:7780", "localhost.site.example", "127.0.0.1.site.example", "0.0.0.0:7780", ""]
         {
-            assert!(!gate.is_ours(&headers(&[("host", host)])), "{host}");
+            assert!(!access.is_ours(&headers(&[("host", host)])), "{host}");
         }
         for origin in ["http://localhost:8000", "https://localhost:7780", "null"] {
-            assert!(!gate.is_ours(&headers(&[("host", "localhost:7780"), ("origin", origin)])), "{origin}");
+            assert!(!access.is_ours(&headers(&[("host", "localhost:7780"), ("origin", origin)])), "{origin}");
         }
-        assert!(!gate.is_ours(&headers(&[])));
+        assert!(!access.is_ours(&headers(&[])));
     }
 
     #[test]
     fn a_link_logs_in_once_and_is_no_token() {
-        let gate = Gate::new(false, true, None, LIFETIMES);
+        let access = Access::new(false, true, None, LIFETIMES);
         let with = |token: &str| headers(&[("authorization", &format!("Bearer {token}"))]);
-        let code = gate.invite(ada());
-        assert_eq!((gate.viewer(&headers(&[])), gate.viewer(&with(&code))), (Err(NoLogin), Err(NoLogin)));
-        let token = gate.log_in(&code).expect("valid");
-        assert_eq!((gate.viewer(&with(&token)), gate.log_in(&code)), (Ok(Some(ada())), None));
-        assert!(!gate.may_scrape(&with(&token)));
-        gate.log_out(&with(&token));
-        assert_eq!(gate.viewer(&with(&token)), Err(NoLogin));
+        let code = access.invite(ada());
+        assert_eq!((access.viewer(&headers(&[])), access.viewer(&with(&code))), (Err(NoLogin), Err(NoLogin)));
+        let token = access.log_in(&code).expect("valid");
+        assert_eq!((access.viewer(&with(&token)), access.log_in(&code)), (Ok(Some(ada())), None));
+        assert!(!access.may_scrape(&with(&token)));
+        access.log_out(&with(&token));
+        assert_eq!(access.viewer(&with(&token)), Err(NoLogin));
     }
 
     #[test]

@@ -1,11 +1,10 @@
 //! The load and memory of each node in the last hour, so that the page's charts are not empty when it opens. The figures
 //! are those that gossip brings anyway.
 
-use crate::routes::Shared;
 use api::NodeInfo;
+use parking_lot::Mutex;
 use serde::Serialize;
 use std::collections::{BTreeMap, VecDeque};
-use std::sync::Arc;
 use std::time::Duration;
 
 const STEP: Duration = Duration::from_secs(5);
@@ -38,13 +37,13 @@ impl History {
     }
 }
 
-/// Samples for ever.
-pub async fn run(shared: Arc<Shared>) {
+/// Samples the nodes for ever.
+pub async fn run(history: &Mutex<History>, nodes: impl Fn() -> Vec<NodeInfo>) {
     let mut every = tokio::time::interval(STEP);
     loop {
         every.tick().await;
-        let nodes = shared.backend.nodes();
-        shared.history.lock().add(&nodes);
+        let nodes = nodes();
+        history.lock().add(&nodes);
     }
 }
 

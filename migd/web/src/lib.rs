@@ -18,7 +18,7 @@ mod history;
 pub mod metrics;
 mod queue;
 mod routes;
-pub mod seats;
+pub mod slots;
 
 pub use access::{LIFETIMES, Lifetimes, User};
 use api::cluster::Cluster;
@@ -116,7 +116,7 @@ fn unusable(setting: &'static str, path: &Path, why: impl ToString) -> ServeErro
 #[derive(Debug)]
 pub struct Site {
     address: SocketAddr,
-    gate: Arc<access::Gate>,
+    access: Arc<access::Access>,
 }
 
 impl Site {
@@ -131,9 +131,9 @@ impl Site {
         // A browser does not send the part after `#`, so the code gets into no log.
         format!(
             "{}://{}/#login={}",
-            self.gate.scheme(),
+            self.access.scheme(),
             SocketAddr::new(ip, self.address.port()),
-            self.gate.invite(user)
+            self.access.invite(user)
         )
     }
 }
@@ -152,17 +152,18 @@ pub async fn serve(backend: Box<dyn Backend>, options: Options) -> Result<Site, 
     let cannot_listen = |error| ServeError::Listen(options.listen, error);
     let listener = TcpListener::bind(options.listen).await.map_err(cannot_listen)?;
     let address = listener.local_addr().map_err(cannot_listen)?;
-    let gate =
-        Arc::new(access::Gate::new(is_local, tls.is_some(), metrics_token.as_deref(), options.lifetimes));
+    let access =
+        Arc::new(access::Access::new(is_local, tls.is_some(), metrics_token.as_deref(), options.lifetimes));
     let shared = Arc::new(routes::Shared {
         backend,
-        gate: Arc::clone(&gate),
+        access: Arc::clone(&access),
         history: Default::default(),
         queue: Default::default(),
     });
-    tokio::spawn(history::run(Arc::clone(&shared)));
+    let sampled = Arc::clone(&shared);
+    tokio::spawn(async move { history::run(&sampled.history, || sampled.backend.nodes()).await });
     tokio::spawn(accept(listener, tls, routes::router(shared)));
-    Ok(Site { address, gate })
+    Ok(Site { address, access })
 }
 
 fn read_token(path: &Path) -> Result<String, ServeError> {
@@ -194,7 +195,7 @@ fn acceptor(chain: &Path, key: &Path) -> Result<TlsAcceptor, ServeError> {
 }
 
 async fn accept(listener: TcpListener, tls: Option<TlsAcceptor>, router: axum::Router) {
-    let seats = seats::Seats::new(MAX_CONNECTIONS);
+    let slots = slots::Slots::new(MAX_CONNECTIONS);
     loop {
         let (stream, from) = match listener.accept().await {
             Ok(accepted) => accepted,
@@ -206,18 +207,18 @@ async fn accept(listener: TcpListener, tls: Option<TlsAcceptor>, router: axum::R
         };
         // Without this option the page is only slower.
         let _ = stream.set_nodelay(true);
-        let (tls, router, seat) = (tls.clone(), router.clone(), seats.take(from.ip()));
+        let (tls, router, slot) = (tls.clone(), router.clone(), slots.take(from.ip()));
         tokio::spawn(async move {
             let work = async {
                 match tls {
-                    None => converse(stream, router, &seat).await,
+                    None => converse(stream, router, &slot).await,
                     Some(tls) => match tokio::time::timeout(PATIENCE, tls.accept(stream)).await {
-                        Ok(Ok(stream)) => converse(stream, router, &seat).await,
+                        Ok(Ok(stream)) => converse(stream, router, &slot).await,
                         _ => tracing::debug!("a handshake for the web page has failed"),
                     },
                 }
             };
-            seat.keep_for(work).await;
+            slot.keep_for(work).await;
         });
     }
 }
@@ -225,11 +226,11 @@ async fn accept(listener: TcpListener, tls: Option<TlsAcceptor>, router: axum::R
 async fn converse(
     stream: impl AsyncRead + AsyncWrite + Unpin + Send,
     router: axum::Router,
-    seat: &seats::Seat,
+    slot: &slots::Slot,
 ) {
     let router = TowerToHyperService::new(router);
     let service = hyper::service::service_fn(|request| {
-        seat.prove();
+        slot.prove();
         hyper::service::Service::call(&router, request)
     });
     let mut http = hyper::server::conn::http1::Builder::new();

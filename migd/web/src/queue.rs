@@ -144,13 +144,8 @@ impl Queue {
 
     /// Makes a change with the rights of this user. Returns the number of tasks that it has changed.
     pub async fn act(&self, backend: &dyn Backend, user: &User, change: Change) -> Result<u64, ApiError> {
-        let error = |kind, what: &str, why: String| ApiError {
-            kind,
-            what: what.into(),
-            why,
-            next: "`mosq list --all` shows the jobs as they are now".into(),
-            blockers: Vec::new(),
-        };
+        let next = "`mosq list --all` shows the jobs as they are now";
+        let error = |kind, what: &str, why: String| api::error(kind, what, why, next);
         let refused = |why| error(ErrorKind::Refused, "the job was not changed", why);
         let target: Target = change.target.parse().map_err(refused)?;
         if !backend.has_queue() {

@@ -1,10 +1,10 @@
 //! The answers to the paths that the crate's documentation lists.
 
-use crate::access::{Gate, NoLogin};
+use crate::access::{Access, NoLogin};
 use crate::history::History;
 use crate::queue::{Change, Queue, Reader};
 use crate::{Backend, PATIENCE, metrics};
-use api::{ApiError, ErrorKind, MAX_TEXT, Request};
+use api::{ErrorKind, MAX_TEXT, Request};
 use axum::extract::{self, State};
 use axum::http::{HeaderMap, HeaderValue, StatusCode, header};
 use axum::middleware::{self, Next};
@@ -57,7 +57,7 @@ const IDLE: Duration = Duration::from_secs(5);
 /// What all requests share.
 pub struct Shared {
     pub backend: Box<dyn Backend>,
-    pub gate: Arc<Gate>,
+    pub access: Arc<Access>,
     pub history: Mutex<History>,
     pub queue: Queue,
 }
@@ -76,14 +76,13 @@ pub fn router(shared: Arc<Shared>) -> Router {
         .route("/api/request", post(act))
         .route("/api/queue", post(change_job))
         .route("/metrics", get(scrape))
-        .layer(middleware::from_fn_with_state(Arc::clone(&shared.gate), guard))
+        .layer(middleware::from_fn_with_state(Arc::clone(&shared.access), guard))
         .with_state(shared)
 }
 
 /// An error in the form of the daemon's API.
 fn refusal(status: StatusCode, why: &str, next: &str) -> Response {
-    let (what, why, next) = ("the request was refused".into(), why.into(), next.into());
-    let error = ApiError { kind: ErrorKind::Refused, what, why, next, blockers: Vec::new() };
+    let error = api::error(ErrorKind::Refused, "the request was refused", why, next);
     (status, Json(api::Response::Error(error))).into_response()
 }
 
@@ -97,9 +96,9 @@ impl IntoResponse for NoLogin {
     }
 }
 
-async fn guard(State(gate): State<Arc<Gate>>, request: extract::Request, next: Next) -> Response {
+async fn guard(State(access): State<Arc<Access>>, request: extract::Request, next: Next) -> Response {
     let (head, body) = request.into_parts();
-    let mut response = if gate.is_ours(&head.headers) {
+    let mut response = if access.is_ours(&head.headers) {
         // A client that sends its body slowly must not keep its connection for ever.
         match tokio::time::timeout(PATIENCE, axum::body::to_bytes(body, MAX_BODY)).await {
             Ok(Ok(body)) => next.run(extract::Request::from_parts(head, body.into())).await,
@@ -125,10 +124,10 @@ struct Login {
 }
 
 async fn log_in(State(site): Site, headers: HeaderMap, Json(login): Json<Login>) -> Response {
-    match site.gate.log_in(&login.code) {
+    match site.access.log_in(&login.code) {
         Some(token) => {
             // The browser forgets its earlier token, so nobody could end that login later.
-            site.gate.log_out(&headers);
+            site.access.log_out(&headers);
             Json(json!({ "token": token })).into_response()
         }
         None => refusal(
@@ -140,7 +139,7 @@ async fn log_in(State(site): Site, headers: HeaderMap, Json(login): Json<Login>)
 }
 
 async fn log_out(State(site): Site, headers: HeaderMap) -> Json<api::Response> {
-    site.gate.log_out(&headers);
+    site.access.log_out(&headers);
     Json(api::Response::Done)
 }
 
@@ -149,7 +148,7 @@ async fn act(
     headers: HeaderMap,
     Json(request): Json<Request>,
 ) -> Result<Response, NoLogin> {
-    let user = site.gate.viewer(&headers)?.ok_or(NoLogin)?;
+    let user = site.access.viewer(&headers)?.ok_or(NoLogin)?;
     // The daemon takes only requests about processes and jobs within `At`.
     let is_for_page = matches!(request, Request::At { .. } | Request::Drain { .. } | Request::Undrain { .. });
     if !is_for_page || request.longest_text() > MAX_TEXT {
@@ -168,7 +167,7 @@ async fn change_job(
     headers: HeaderMap,
     Json(change): Json<Change>,
 ) -> Result<Response, NoLogin> {
-    let user = site.gate.viewer(&headers)?.ok_or(NoLogin)?;
+    let user = site.access.viewer(&headers)?.ok_or(NoLogin)?;
     Ok(match site.queue.act(&*site.backend, &user, change).await {
         Ok(tasks) => Json(json!({ "tasks": tasks })).into_response(),
         Err(error) => Json(api::Response::Error(error)).into_response(),
@@ -181,7 +180,7 @@ fn queue_views(site: Arc<Shared>, headers: HeaderMap) -> impl Stream<Item = Resu
         if has_looked {
             site.queue.pause().await;
         }
-        let user = site.gate.viewer(&headers).ok()?;
+        let user = site.access.viewer(&headers).ok()?;
         let seen = site.queue.look(&*site.backend, Reader::Page(user.as_ref())).await;
         let data =
             seen.map(|seen| seen.map_or_else(|why| json!({ "why": why }), |view| json!({ "view": *view })));
@@ -191,7 +190,7 @@ fn queue_views(site: Arc<Shared>, headers: HeaderMap) -> impl Stream<Item = Resu
 }
 
 async fn follow(State(site): Site, headers: HeaderMap) -> Result<Response, NoLogin> {
-    let user = site.gate.viewer(&headers)?;
+    let user = site.access.viewer(&headers)?;
     let hello = Event::default().event("hello").json_data(json!({ "user": user }));
     let history = Event::default().event("history");
     let history = history.json_data(&*site.history.lock());
@@ -203,7 +202,7 @@ async fn follow(State(site): Site, headers: HeaderMap) -> Result<Response, NoLog
                 let _ = tokio::join!(changed, tokio::time::sleep(BUSY));
             }
             // The stream ends with its login.
-            let uid = site.gate.viewer(&headers).ok()?.map(|user| user.uid);
+            let uid = site.access.viewer(&headers).ok()?.map(|user| user.uid);
             let cluster = site.backend.cluster(uid).await;
             let pause = match &cluster.snapshot {
                 now if now.migrations.iter().any(|migration| migration.ended_unix_ms == 0) => BUSY,
@@ -216,7 +215,7 @@ async fn follow(State(site): Site, headers: HeaderMap) -> Result<Response, NoLog
 }
 
 async fn scrape(State(site): Site, headers: HeaderMap) -> Response {
-    if !site.gate.may_scrape(&headers) {
+    if !site.access.may_scrape(&headers) {
         let next =
             "send the token in the file that the setting `metrics_token` names, as `Authorization: Bearer`";
         return refusal(StatusCode::UNAUTHORIZED, "the metrics need their token", next);

@@ -162,6 +162,14 @@ guests_end_as_others_do() {
   is "$(field "$id" state)" cancelled
 }
 
+guests_are_held_to_their_cpus() {
+  cd /srv || exit
+  id=$(put --on node2 sh -c 'for n in 1 2 3; do timeout 4 sh -c "while :; do :; done" & done; wait')
+  is "$(status_of "$id")" 0
+  used=$(field "$id" cpu_ms)
+  ((used > 50 && used <= $(field "$id" elapsed_ms) + 200)) || fail "$used ms of CPU time"
+}
+
 jobs_that_wait_for_one_node_hide_no_others() {
   await shows "$(put --on node2 -c 2 sleep 900)" state running
   for _ in $(seq 120); do put --on node2 true; done

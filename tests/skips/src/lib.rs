@@ -11,7 +11,8 @@ const COLLECTED_IN: &str = "SYSTEST_SKIPS";
 /// Records that a test did not run, with the reason.
 pub fn skip(test: &str, reason: &str) {
     let line = format!("skipped {test}: {reason}\n");
-    eprint!("{line}");
+    // The test runner would capture the output of `eprint!`.
+    let _ = std::io::stderr().write_all(line.as_bytes());
     if let Some(path) = std::env::var_os(COLLECTED_IN)
         && let Ok(mut file) = std::fs::OpenOptions::new().create(true).append(true).open(path)
     {

@@ -153,7 +153,7 @@ fn sixty_nodes_and_two_thousand_processes_fit_any_window() {
     browser.until("document.querySelector('#tree').ariaRowCount == 2");
     browser.drag("#rows [data-key='node4/1777']", &card("node42"));
     let asked = wait_for("the request", || {
-        large.requests.lock().expect("free").drain(..).find(|one| one["ask"]["request"] == "migrate")
+        large.requests.lock().drain(..).find(|one| one["ask"]["request"] == "migrate")
     });
     assert_eq!([&asked["node"], &asked["ask"]["what"], &asked["ask"]["to"]], ["node4", "1777", "node42"]);
     browser.value("document.querySelector('#filter').value = ''");

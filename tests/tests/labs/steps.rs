@@ -12,7 +12,7 @@ def wait(name):
 "#;
 
 pub fn await_step(lab: &Lab, name: &str) {
-    wait_for(name, || lab.srv("node1", &format!("jobs/{name}")).exists().then_some(()));
+    lab.await_file(&format!("jobs/{name}"));
 }
 
 pub fn go_on(lab: &Lab, name: &str) {
@@ -39,6 +39,21 @@ pub fn expect_at(lab: &Lab, name: &str, node: &str) {
         Some(lab.job("node1", "away").expect("it runs")).filter(|job| job["state"] != "moving")
     });
     assert_eq!(job["node"], node, "at step {name}: {}", lab.verb("logs", &["node1"]).stdout);
+}
+
+/// [`expect_at`], and then [`go_on`].
+#[track_caller]
+pub fn pass_at(lab: &Lab, name: &str, node: &str) {
+    expect_at(lab, name, node);
+    go_on(lab, name);
+}
+
+/// Starts a program, takes it on a [`tour`], and returns its output. It must succeed.
+#[track_caller]
+pub fn toured(lab: &Lab, program: &str, nodes: &[&str]) -> String {
+    let running = start(lab, program);
+    tour(lab, nodes);
+    running.end().ok()
 }
 
 /// Moves the job at its steps `0`, `1` and so on to these nodes, each with any options of `migrate`.

@@ -143,7 +143,8 @@ fn fitted(headings: &[&str], rows: &[Vec<String>], columns: usize) -> String {
     short.lines().map(cut).collect()
 }
 
-fn aligned(headings: &[&str], rows: &[Vec<String>]) -> String {
+/// Like [`table`], at any width.
+pub fn aligned(headings: &[&str], rows: &[Vec<String>]) -> String {
     fn shown(cell: &str) -> Cow<'_, str> {
         if is_plain(cell) { cell.into() } else { clean(cell).into() }
     }

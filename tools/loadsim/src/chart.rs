@@ -7,7 +7,7 @@ use std::path::Path;
 /// Limit of nodes with a line of their own. With more nodes, the chart shows the least, the mean and the largest load.
 const MAX_LINES: usize = 12;
 
-/// Draws the loads of [`crate::engine::Outcome::watched`].
+/// Draws the loads of [`crate::scenario::Outcome::watched`].
 pub fn draw(path: &Path, watched: &[(u64, Vec<f32>)], names: &[String]) -> Result<()> {
     let failed = |error: &dyn std::fmt::Display| anyhow!("{} cannot be drawn: {error}", path.display());
     let lines: Vec<(String, Vec<(f64, f64)>)> = if names.len() <= MAX_LINES {

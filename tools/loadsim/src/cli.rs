@@ -1,15 +1,14 @@
 //! The command line of `loadsim`.
 
-use crate::bench::bench_telling;
+use crate::bench::families::Family;
+use crate::bench::{bench, name};
 use crate::cluster::Hardware;
-use crate::daemon::Known;
-use crate::families::Family;
-use crate::rivals::Rule;
+use crate::scenario::{Known, Rule};
 use crate::{chart, queue, scale::scale, single::single, trace};
 use anyhow::{Result, bail};
 use api::ErrorKind;
 use api::advice::{self, advised};
-use clap::{Parser, Subcommand};
+use clap::{Parser, Subcommand, ValueEnum};
 use command_line::output;
 use command_line::progress::Progress;
 use loadsched::Settings;
@@ -118,10 +117,7 @@ fn run(arguments: &Arguments) -> Result<()> {
     match &arguments.command {
         Command::Run { trace, cluster, rule, noise, all_known, explain, until, chart } => {
             let (hardware, jobs) = (Hardware::read(cluster)?, trace::read(trace)?);
-            let Some(rule) = Rule::ALL.into_iter().find(|other| other.name() == rule) else {
-                let names = Rule::ALL.map(Rule::name).join(", ");
-                bail!(advised(format!("there is no rule `{rule}`"), format!("name one of {names}")));
-            };
+            let rule: Rule = named("rule", rule)?;
             if !(0.0..=0.9).contains(noise) {
                 bail!("--noise must be between 0 and 0.9");
             }
@@ -143,20 +139,13 @@ fn run(arguments: &Arguments) -> Result<()> {
             print(arguments, &report, || report.table())
         }
         Command::Bench { traces, compared, short, family } => {
-            let mut families = Vec::new();
-            for name in family {
-                let found = Family::ALL.into_iter().find(|other| other.name() == name);
-                let names = Family::ALL.map(Family::name).join(", ");
-                families.push(found.ok_or_else(|| {
-                    advised(format!("there is no family `{name}`"), format!("name one of {names}"))
-                })?);
-            }
-            let families = if families.is_empty() { Family::ALL.to_vec() } else { families };
+            let families: Vec<Family> =
+                family.iter().map(|name| named("family", name)).collect::<Result<_>>()?;
+            let families = if families.is_empty() { Family::value_variants() } else { &families };
             let (traces, compared) = if *short { (10, 10) } else { ((*traces).max(1), *compared) };
             let progress = Progress::begin("");
-            let report = bench_telling(&families, traces, compared, arguments.seed, &settings, &|step| {
-                progress.set(step)
-            });
+            let report =
+                bench(families, traces, compared, arguments.seed, &settings, &|step| progress.set(step));
             drop(progress);
             print(arguments, &report, || report.table())
         }
@@ -176,6 +165,13 @@ fn run(arguments: &Arguments) -> Result<()> {
             print(arguments, &report, || report.table())
         }
     }
+}
+
+/// The rule or the family that has this name.
+fn named<T: ValueEnum>(what: &str, word: &str) -> Result<T> {
+    let names = Vec::from_iter(T::value_variants().iter().cloned().map(name)).join(", ");
+    let unknown = |_| advised(format!("there is no {what} `{word}`"), format!("name one of {names}"));
+    Ok(T::from_str(word, false).map_err(unknown)?)
 }
 
 fn print(arguments: &Arguments, report: &impl Serialize, table: impl Fn() -> String) -> Result<()> {

@@ -1,11 +1,11 @@
 //! The machines of a simulation, as a TOML file describes them.
 
 use anyhow::{Context, Result, ensure};
-use serde::{Deserialize, Serialize};
+use serde::Deserialize;
 use std::path::Path;
 
 /// The nodes and the network between them.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Hardware {
     /// Bytes that a node's link carries in a second.
@@ -18,7 +18,6 @@ pub struct Hardware {
     pub move_cpu_ms_per_gib: u64,
     /// Real CPUs that all nodes share, as virtual machines of one host do; absent: each node has the CPUs that it
     /// reports.
-    #[serde(skip_serializing_if = "Option::is_none")]
     pub real_cpus: Option<f64>,
     /// The nodes.
     #[serde(rename = "node")]
@@ -26,13 +25,12 @@ pub struct Hardware {
 }
 
 /// One node, or several equal ones.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Machine {
     /// Name of the node; absent: `node1`, `node2`, …
     pub name: String,
     /// Number of such nodes.
-    #[serde(skip_serializing)]
     pub count: usize,
     /// CPUs; a share of one counts as that share.
     pub cpus: f64,

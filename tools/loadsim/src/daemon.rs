@@ -3,11 +3,11 @@
 //! The policy and the gossip are the real ones. The daemon sees its own node as it is, and the others as they last
 //! reported.
 
-use crate::engine::{TICK_US, Task, WARM_US, World};
-use crate::relatives::take_parts;
-use crate::rivals::{self, Rule};
+use crate::rivals;
+use crate::scenario::{Known, Rule};
+use crate::world::{TICK_US, Task, WARM_US, World, take_parts};
 use loadsched::gossip::Gossip;
-use loadsched::{Action, Average, Cluster, Hopes, Node, Process, Reason, UnderWay};
+use loadsched::{Action, Average, Cluster, MoveOutcomes, Node, Process, Reason, UnderWay};
 use rand::RngExt;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
@@ -32,15 +32,6 @@ const BROKEN: f64 = 0.75;
 /// Weight of one look in an average, s.
 const LOOK_SECS: f64 = 0.1;
 
-/// The knowledge of the daemons.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Known {
-    /// Daemons know what gossip has told them.
-    Gossip,
-    /// Daemons know everything at once, and exactly.
-    All,
-}
-
 /// A change of load that the averages do not show yet.
 #[derive(Debug)]
 struct Recent {
@@ -63,13 +54,13 @@ pub struct Daemon {
     /// Part of the promised CPU time that this home's tasks got on each node.
     kept: BTreeMap<usize, Average>,
     /// The outcomes of past moves.
-    hopes: Hopes,
+    outcomes: MoveOutcomes,
     /// For each task on the move: its rate of a standard CPU, and the promised factor.
     hoped: BTreeMap<u32, (f64, f64)>,
     /// Tasks that have come home to part, and may leave at once.
     parts: BTreeSet<u32>,
     /// Counter for the rule that uses all nodes in turn.
-    pub turn: usize,
+    turn: usize,
 }
 
 /// The address of a node.
@@ -86,7 +77,7 @@ fn number(address: SocketAddr) -> usize {
 }
 
 /// Everything that a daemon does each second.
-pub fn tick(daemons: &mut [Daemon], world: &mut World, node: usize) {
+pub fn tick(daemons: &mut [Daemon], addresses: &[SocketAddr], world: &mut World, node: usize) {
     world.advance(node);
     let noise = world.scenario.noise;
     if noise > 0.0 {
@@ -95,7 +86,7 @@ pub fn tick(daemons: &mut [Daemon], world: &mut World, node: usize) {
     let rule = world.scenario.rule;
     if matches!(rule, Rule::Policy | Rule::OpenMosix) {
         if world.scenario.known == Known::Gossip {
-            tell(daemons, world, node);
+            tell(daemons, addresses, world, node);
         }
         match rule {
             Rule::OpenMosix => daemons[node].as_openmosix(world),
@@ -114,14 +105,13 @@ pub fn tick(daemons: &mut [Daemon], world: &mut World, node: usize) {
     }
 }
 
-fn tell(daemons: &mut [Daemon], world: &mut World, node: usize) {
+fn tell(daemons: &mut [Daemon], addresses: &[SocketAddr], world: &mut World, node: usize) {
     let now_ms = world.now_us / 1000;
     let own = seen(world, node);
     let random = world.dice.random();
-    let datagrams = daemons[node].gossip.tick(now_ms, &own, &world.addresses, random);
+    let datagrams = daemons[node].gossip.tick(now_ms, &own, addresses, random);
     for datagram in datagrams {
-        world.outcome.gossip.0 += 1;
-        world.outcome.gossip.1 += datagram.bytes.len() as u64 + 28;
+        world.outcome.gossip_bytes += datagram.bytes.len() as u64 + 28;
         if world.dice.random_range(0..LOST) > 0 {
             // A datagram that cannot be understood is ignored.
             let _ = daemons[number(datagram.to)].gossip.receive(now_ms, &datagram.bytes);
@@ -179,7 +169,7 @@ impl Daemon {
             own: Vec::new(),
             refused: Vec::new(),
             kept: BTreeMap::new(),
-            hopes: Hopes::default(),
+            outcomes: MoveOutcomes::default(),
             hoped: BTreeMap::new(),
             parts: BTreeSet::new(),
             turn: node,
@@ -198,27 +188,21 @@ impl Daemon {
         self.remember(world, task, usize::MAX, to);
     }
 
-    /// Records that a task whose home is here was started by another one.
-    pub fn adopted(&mut self, world: &World, task: u32) {
-        self.own.push(task);
-        self.remember(world, task, usize::MAX, world.tasks[task as usize].node);
-    }
-
     /// Records the end of a task whose home is here.
     pub fn ended(&mut self, world: &World, task: u32, from: usize) {
         self.own.retain(|own| *own != task);
         self.parts.remove(&task);
         self.hoped.remove(&task);
-        self.hopes.keep(|pid| pid != task as i32);
+        self.outcomes.keep(|pid| pid != task as i32);
         self.remember(world, task, from, usize::MAX);
     }
 
     /// Records a move of a task whose home is here.
     pub fn moved(&mut self, world: &World, task: u32, from: usize, to: usize) {
         if let Some((rate, gain)) = self.hoped.remove(&task) {
-            self.hopes.moved(task as i32, rate, gain);
+            self.outcomes.moved(task as i32, rate, gain);
             if from == self.node {
-                self.hopes.left_home(task as i32, rate);
+                self.outcomes.left_home(task as i32, rate);
             }
         }
         self.remember(world, task, from, to);
@@ -233,7 +217,7 @@ impl Daemon {
                 let placement = loadsched::place(&view.cluster, world.scenario.settings, &process);
                 placement.map_or(self.node, |placement| view.numbers[placement.node])
             }
-            rule => rivals::place(rule, self, world, self.node, task),
+            rule => rivals::place(rule, &mut self.turn, world, self.node, task),
         }
     }
 
@@ -259,7 +243,7 @@ impl Daemon {
                 }
                 let rate = world.hosts[world.tasks[task as usize].node].rate;
                 if decision.reason == Reason::ToItsFiles {
-                    self.hopes.gave_up(task as i32, rate * world.tasks[task as usize].demand);
+                    self.outcomes.gave_up(task as i32, rate * world.tasks[task as usize].demand);
                 }
                 let party =
                     if let Reason::Parts(_) = decision.reason { world.party(task) } else { Vec::new() };
@@ -277,7 +261,7 @@ impl Daemon {
     /// promises ([`Node::kept_promise`]). The latter matters only if nodes share real CPUs: otherwise they have what
     /// they report.
     fn learn(&mut self, world: &World) {
-        self.hopes.forgive(TICK_US / 1000);
+        self.outcomes.forgive(TICK_US / 1000);
         let shares = world.scenario.hardware.real_cpus.is_some();
         for index in &self.own {
             let task = &world.tasks[*index as usize];
@@ -287,9 +271,9 @@ impl Daemon {
             if task.kin.is_related() && (task.demand < 0.95 || world.party(*index).len() > 1) {
                 continue;
             }
-            self.hopes.looked(*index as i32, host.rate);
+            self.outcomes.looked(*index as i32, host.rate);
             if task.node != self.node && task.demand < 0.9 {
-                self.hopes.looked_away(*index as i32, host.rate * task.demand);
+                self.outcomes.looked_away(*index as i32, host.rate * task.demand);
             }
             if !shares {
                 continue;
@@ -412,11 +396,11 @@ impl Daemon {
             age_ms: if started { since(state.started_us) } else { 0 },
             resident_ms: state.moved_us.map(since).filter(|_| at != self.node || !self.parts.contains(&task)),
             last_move_ms: state.move_cost_ms,
-            stay_ms: self.hopes.stay_ms(task as i32),
+            stay_ms: self.outcomes.stay_ms(task as i32),
             home_io_bytes_per_sec: job.home_io_bytes_per_sec,
             // Away from home, every call is counted.
             home_calls_per_sec: job.home_calls_per_sec * if at == self.node { job.calls_seen } else { 1.0 },
-            away_rate: self.hopes.away_rate(task as i32),
+            away_rate: self.outcomes.away_rate(task as i32),
             is_sent: at != self.node,
             away_ms: state.returns.away_ms(world.now_us / 1000),
             held: (state.flight.is_some() || state.kin.moves_with.is_some() || refused).then(String::new),

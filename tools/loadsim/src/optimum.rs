@@ -4,8 +4,7 @@
 //! 1977) for unequal ones. It is a lower bound for jobs that come over time, and for those that need memory or files.
 
 use crate::cluster::Hardware;
-use crate::relatives::spans_ms;
-use crate::trace::Job;
+use crate::trace::{Job, spans_ms};
 
 /// The speeds of all CPUs, the fastest first. A share of a CPU counts as a slower CPU.
 pub(crate) fn speeds(hardware: &Hardware) -> Vec<f64> {

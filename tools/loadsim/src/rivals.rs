@@ -1,7 +1,7 @@
 //! Other balancing rules, for comparison.
 
-use crate::daemon::Daemon;
-use crate::engine::World;
+use crate::scenario::Rule;
+use crate::world::World;
 use loadsched::Node;
 use rand::RngExt;
 
@@ -10,44 +10,8 @@ const LOAD_VECTOR: usize = 8;
 /// A process that has come less than this ago stays where it is, µs.
 const SETTLED_US: u64 = 1_000_000;
 
-/// The rule that decides where jobs run.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Rule {
-    /// The policy of `loadsched`: placement and moves.
-    Policy,
-    /// Each job starts on a node chosen by chance, and stays there.
-    Random,
-    /// Each home's jobs start on the nodes in turn, and stay there.
-    RoundRobin,
-    /// Each job starts on the node with the least load per CPU at that moment, which is known exactly, and stays there.
-    LeastLoaded,
-    /// All jobs start at home. Every second, each node compares its load per standard CPU with a few others that it has
-    /// heard of. It sends the process with the most CPU time to the least loaded one if the load there, with that
-    /// process, would still be below its own.
-    OpenMosix,
-}
-
-impl Rule {
-    /// All rules.
-    pub const ALL: [Rule; 5] =
-        [Rule::Policy, Rule::Random, Rule::RoundRobin, Rule::LeastLoaded, Rule::OpenMosix];
-    /// All rules except the policy.
-    pub const RIVALS: [Rule; 4] = [Rule::Random, Rule::RoundRobin, Rule::LeastLoaded, Rule::OpenMosix];
-
-    /// The name in tables.
-    pub fn name(self) -> &'static str {
-        match self {
-            Rule::Policy => "policy",
-            Rule::Random => "random",
-            Rule::RoundRobin => "round_robin",
-            Rule::LeastLoaded => "least_loaded",
-            Rule::OpenMosix => "openmosix",
-        }
-    }
-}
-
 /// The node on which a job starts.
-pub(crate) fn place(rule: Rule, daemon: &mut Daemon, world: &mut World, home: usize, task: u32) -> usize {
+pub(crate) fn place(rule: Rule, turn: &mut usize, world: &mut World, home: usize, task: u32) -> usize {
     let nodes = world.hosts.len();
     let needs = world.scenario.jobs[task as usize].mem_bytes;
     let free = |world: &World, node: usize| {
@@ -58,8 +22,8 @@ pub(crate) fn place(rule: Rule, daemon: &mut Daemon, world: &mut World, home: us
         Rule::Policy | Rule::OpenMosix => home,
         Rule::Random => world.dice.random_range(0..nodes),
         Rule::RoundRobin => {
-            daemon.turn += 1;
-            daemon.turn % nodes
+            *turn += 1;
+            *turn % nodes
         }
         Rule::LeastLoaded => {
             let load = |node: &usize| {

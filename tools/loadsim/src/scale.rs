@@ -1,8 +1,10 @@
 //! Measures the policy and the gossip in a large cluster.
 
 use crate::cluster::Hardware;
-use crate::engine::{Scenario, WARM_US, run};
-use crate::trace::{Job, homes};
+use crate::engine::run;
+use crate::scenario::Scenario;
+use crate::trace::Job;
+use crate::world::WARM_US;
 use loadsched::{Cluster, Node, Process, Settings, decide};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
@@ -46,10 +48,9 @@ pub fn scale(nodes: usize, seconds: u64, seed: u64, settings: &Settings) -> Repo
         }
     };
     let jobs: Vec<Job> = (0..nodes * 4).map(job).collect();
-    let homes = homes(&jobs, &hardware).expect("its own nodes");
+    let scenario = Scenario::generated(&hardware, &jobs, settings, seed);
     let begun = cpu_secs();
-    let scenario = Scenario::new(&hardware, &jobs, &homes, settings);
-    let outcome = run(Scenario { seed, until_ms: Some(seconds * 1000), ..scenario });
+    let outcome = run(Scenario { until_ms: Some(seconds * 1000), ..scenario });
     let took_secs = cpu_secs() - begun;
     let simulated_secs = seconds as f64 + WARM_US as f64 / 1e6;
     Report {
@@ -57,7 +58,7 @@ pub fn scale(nodes: usize, seconds: u64, seed: u64, settings: &Settings) -> Repo
         jobs: jobs.len(),
         simulated_secs,
         took_secs,
-        gossip_bytes_per_node_sec: outcome.gossip.1 as f64 / nodes as f64 / simulated_secs,
+        gossip_bytes_per_node_sec: outcome.gossip_bytes as f64 / nodes as f64 / simulated_secs,
         state_bytes_per_known_node: loadsched::gossip::STATE_BYTES,
         decisions: outcome.decisions,
         moves: outcome.moves,

@@ -1,11 +1,13 @@
 //! Runs one trace on one cluster.
 
-use crate::bench::{mean, percentile};
 use crate::cluster::Hardware;
-use crate::engine::{Outcome, Scenario, run};
-use crate::trace::{Job, homes};
-use crate::{optimum, table};
+use crate::engine::run;
+use crate::optimum;
+use crate::scenario::{Outcome, Scenario};
+use crate::stats::{mean, p99};
+use crate::trace::Job;
 use anyhow::Result;
+use command_line::output::aligned;
 use loadsched::Settings;
 use serde::Serialize;
 
@@ -39,8 +41,7 @@ pub fn single<'a>(
     settings: &'a Settings,
     change: impl FnOnce(&mut Scenario),
 ) -> Result<(Report, Outcome)> {
-    let homes = homes(jobs, hardware)?;
-    let mut scenario = Scenario::new(hardware, jobs, &homes, settings);
+    let mut scenario = Scenario::new(hardware, jobs, settings)?;
     change(&mut scenario);
     let outcome = run(scenario);
     let optimum_secs = optimum::makespan_ms(jobs, hardware) / 1000.0;
@@ -49,11 +50,11 @@ pub fn single<'a>(
         makespan_secs: outcome.makespan_ms / 1000.0,
         optimum_secs,
         makespan_ratio: outcome.makespan_ms / 1000.0 / optimum_secs,
-        slowdown_mean: mean(&outcome.slowdowns),
-        slowdown_p99: percentile(&outcome.slowdowns, 99.0),
+        slowdown_mean: mean(outcome.slowdowns.iter().copied()),
+        slowdown_p99: p99(outcome.slowdowns.iter().copied()),
         moves: outcome.moves,
         moved_bytes: outcome.moved_bytes as u64,
-        gossip_bytes: outcome.gossip.1,
+        gossip_bytes: outcome.gossip_bytes,
     };
     Ok((report, outcome))
 }
@@ -63,13 +64,12 @@ impl Report {
     pub fn table(&self) -> String {
         let mib = |bytes: u64| format!("{:.1} MiB", bytes as f64 / f64::from(1 << 20));
         let rows = [
-            ("jobs", self.jobs.to_string()),
             ("makespan", format!("{:.1} s", self.makespan_secs)),
             ("÷ optimum", format!("{:.3} (of {:.1} s)", self.makespan_ratio, self.optimum_secs)),
             ("slowdown", format!("{:.2}, p99 {:.2}", self.slowdown_mean, self.slowdown_p99)),
             ("moves", format!("{}, {}", self.moves, mib(self.moved_bytes))),
             ("load news", mib(self.gossip_bytes)),
         ];
-        table::aligned(&rows.map(|(name, value)| vec![name.to_string(), value]))
+        aligned(&["jobs", &self.jobs.to_string()], &rows.map(|(name, value)| vec![name.to_string(), value]))
     }
 }

@@ -6,23 +6,21 @@ use crate::cluster::Hardware;
 use anyhow::{Context, Result, bail, ensure};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
-use serde::{Deserialize, Serialize};
+use serde::Deserialize;
 
 use std::path::Path;
 
 /// One process: it has one thread that computes, and may wait for files and for the processes that it starts.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Job {
     /// Time of the start, ms.
     pub at_ms: u64,
     /// Name of the node on which the job starts; absent: the first one.
-    #[serde(skip_serializing_if = "String::is_empty")]
     pub home: String,
     /// CPU time that the job needs on a standard CPU, ms.
     pub cpu_ms: u64,
     /// The length that the policy is told, as from earlier runs, ms; absent: none.
-    #[serde(skip_serializing_if = "Option::is_none")]
     pub expected_cpu_ms: Option<u64>,
     /// Memory of the job, bytes.
     pub mem_bytes: u64,
@@ -40,7 +38,6 @@ pub struct Job {
     pub foreign: bool,
     /// Number of the process that starts this one, from 1, in the order of the trace; absent: the process is a job's first
     /// one. A parent first uses its own CPU time. Then it starts its children in their order, and ends after the last one.
-    #[serde(skip_serializing_if = "Option::is_none")]
     pub parent: Option<usize>,
     /// Number of children that run at a time; 0: all of them.
     pub at_once: usize,
@@ -69,6 +66,13 @@ impl Default for Job {
             wants: 1.0,
             joined: false,
         }
+    }
+}
+
+impl Job {
+    /// A loop that never ends, and is not the cluster's.
+    pub fn foreign_loop() -> Job {
+        Job { cpu_ms: 1 << 40, mem_bytes: 1 << 20, foreign: true, ..Job::default() }
     }
 }
 
@@ -128,4 +132,26 @@ pub fn homes(jobs: &[Job], hardware: &Hardware) -> Result<Vec<usize>> {
         });
     }
     Ok(homes)
+}
+
+/// The least time that each process takes with all that it starts, on CPUs of speed 1, ms. `cpus`: the most CPUs of a node.
+/// Processes that share memory cannot use more.
+pub fn spans_ms(jobs: &[Job], cpus: f64) -> Vec<f64> {
+    let mut spans: Vec<f64> = jobs.iter().map(|job| job.cpu_ms as f64 / job.wants).collect();
+    // The sum and the greatest of the children's spans, by parent. Children come after their parents.
+    let mut below = vec![(0.0_f64, 0.0_f64); jobs.len()];
+    for index in (0..jobs.len()).rev() {
+        let (sum, longest) = below[index];
+        let at_once = match jobs[index].at_once {
+            0 => f64::INFINITY,
+            some => some as f64,
+        };
+        let most = if jobs[index].joined { cpus.min(at_once) } else { at_once };
+        spans[index] += longest.max(sum / most);
+        if let Some(parent) = jobs[index].parent {
+            let (sum, longest) = &mut below[parent - 1];
+            (*sum, *longest) = (*sum + spans[index], longest.max(spans[index]));
+        }
+    }
+    spans
 }

@@ -2,12 +2,12 @@
 //! form.
 
 use loadsched::Settings;
-use loadsim::bench::{bench, hops, steady};
+use loadsim::bench::families::Family;
+use loadsim::bench::returning::returning;
+use loadsim::bench::{bench, hops, name, steady};
 use loadsim::cluster::Hardware;
-use loadsim::families::Family;
-use loadsim::returning::returning;
-use loadsim::rivals::Rule;
 use loadsim::scale::scale;
+use loadsim::scenario::Rule;
 use loadsim::single::single;
 use loadsim::trace::Job;
 
@@ -16,14 +16,14 @@ const SEED: u64 = 500_000;
 #[test]
 fn it_is_near_the_optimum_and_better_than_the_others() {
     let families = [Family::Equal, Family::FewLong, Family::HeavyTailed];
-    let report = bench(&families, 4, 4, SEED, &Settings::default());
+    let report = bench(&families, 4, 4, SEED, &Settings::default(), &drop);
     let (ours, even) = (report.makespan_ratio_mean, report.shared_ratio_mean);
     assert!(ours >= 1.0 && ours <= even + 0.06, "{ours} against {even}");
     let known = report.known_ratio_mean;
     assert!(known < ours, "who knows the lengths does better: {known} against {ours}");
     assert!(report.slowdown_ratio_mean < 1.1, "{}", report.slowdown_ratio_mean);
     for family in &report.families {
-        let score = |rule: Rule| family.rules[rule.name()];
+        let score = |rule: Rule| family.rules[&name(rule)];
         for rule in Rule::RIVALS {
             let (ours, other) = (score(Rule::Policy), score(rule));
             // With few traces, chance decides about a hundredth.

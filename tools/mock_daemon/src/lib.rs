@@ -4,13 +4,14 @@
 
 use api::{ApiError, Blocker, ErrorKind, Response, Snapshot};
 use nix::sys::socket::{getsockopt, sockopt::PeerCredentials};
+use parking_lot::Mutex;
 use serde_json::Value;
 use std::io::{BufRead, BufReader, Write};
 use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output, Stdio};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 /// The answers to a request, one a line. After them, the connection stays open; without any, it is closed.
@@ -57,14 +58,14 @@ impl Daemon {
     }
 
     pub fn requests(&self) -> Vec<Value> {
-        self.seen.requests.lock().expect("lock").clone()
+        self.seen.requests.lock().clone()
     }
 
     /// Waits until so many registered processes have closed their connections.
     pub fn registered(&self, n: usize) -> Vec<Registered> {
         let until = Instant::now() + Duration::from_secs(10);
         loop {
-            let found = self.seen.registered.lock().expect("lock").clone();
+            let found = self.seen.registered.lock().clone();
             if found.len() >= n || Instant::now() > until {
                 return found;
             }
@@ -113,7 +114,7 @@ fn serve(stream: UnixStream, answer: &Answer, seen: &Seen) {
         let request: Value = serde_json::from_str(&line).expect("JSON lines");
         registering |= request["request"] == "register";
         let answers = answer(&request);
-        seen.requests.lock().expect("lock").push(request);
+        seen.requests.lock().push(request);
         if answers.is_empty() {
             break;
         }
@@ -126,7 +127,7 @@ fn serve(stream: UnixStream, answer: &Answer, seen: &Seen) {
     }
     if registering {
         let program = std::fs::read_link(format!("/proc/{pid}/exe")).ok();
-        seen.registered.lock().expect("lock").push(Registered { pid, program });
+        seen.registered.lock().push(Registered { pid, program });
     }
 }
 

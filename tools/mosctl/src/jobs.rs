@@ -169,12 +169,8 @@ fn name_queued(client: &mut Client, node: &str, socket: Option<&Path>) {
         return;
     };
     let Ok(Response::Snapshot(cluster)) = client.call(&Request::Snapshot) else { return };
-    let is_meant = |one: &&api::NodeInfo| {
-        let host = one.address.rsplit_once(':').map(|(host, _)| host);
-        [&one.name, &one.address, &one.number.to_string()].iter().any(|name| *name == node)
-            || host == Some(node)
-    };
-    let node = cluster.nodes.iter().find(is_meant).map_or(&cluster.node, |one| &one.name);
+    let node =
+        api::node_list::find(&cluster.nodes, &cluster.node, node).map_or(&cluster.node, |one| &one.name);
     let here = entries.iter().filter(|entry| entry.shares.iter().any(|share| share.node == *node));
     let ids = Vec::from_iter(here.map(|entry| entry.target().to_string())).join(" ");
     if !ids.is_empty() {

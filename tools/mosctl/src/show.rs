@@ -97,15 +97,7 @@ fn row(node: &NodeInfo) -> Vec<String> {
 
 /// Prints one node.
 pub fn whois(snapshot: &Snapshot, wanted: &str, json: bool) -> Result<(), ApiError> {
-    let host = |node: &NodeInfo| node.address.rsplit_once(':').map(|(host, _)| host.to_string());
-    let found = snapshot.nodes.iter().find(|node| {
-        (matches!(wanted, "here" | "home") && node.name == snapshot.node)
-            || node.name == wanted
-            || node.number.to_string() == wanted
-            || node.address == wanted
-            || host(node).as_deref() == Some(wanted)
-    });
-    let Some(node) = found else {
+    let Some(node) = api::node_list::find(&snapshot.nodes, &snapshot.node, wanted) else {
         let what = format!("no node is called {wanted}");
         return Err(output::error(ErrorKind::Failed, &what, "it is not a member", "see `mosctl nodes`"));
     };

@@ -1,7 +1,7 @@
 //! The command line of `moslab`.
 
 use super::control::{self, Order};
-use super::lifecycle::{self, Interrupted, Wishes};
+use super::lifecycle::{self, Interrupted, LabSpec};
 use super::place::Place;
 use super::state::{LabState, NodeState};
 use super::supervisor::{self, Options};
@@ -15,7 +15,6 @@ use std::ffi::OsString;
 use std::io::Write;
 use std::path::PathBuf;
 use std::process::ExitCode;
-use std::time::Duration;
 
 /// A whole cluster on one machine: every node has its own network, host name, files and daemon
 #[derive(Debug, Parser)]
@@ -46,30 +45,8 @@ enum Verb {
     Up {
         #[command(flatten)]
         lab: Lab,
-        /// How many nodes
-        #[arg(short = 'n', long, default_value_t = 3)]
-        nodes: u32,
-        /// CPUs for the work of each node, its daemon aside (default: an equal share; 0: no limit); one number, or one a node: 0.5,0.5,1
-        #[arg(long, value_name = "F", value_delimiter = ',')]
-        cpus_per_node: Vec<f64>,
-        /// Divide this machine's CPUs among the nodes, daemons included, so that no two nodes run on the same one
-        #[arg(long, conflicts_with = "cpus_per_node")]
-        own_cpus: bool,
-        /// Memory that each node says it has (it is not held to that): one size, or one a node: 512M,4G
-        #[arg(long, value_name = "SIZE", value_delimiter = ',')]
-        mem_per_node: Vec<String>,
-        /// Rate of each node's link, as `tc` takes it: 1gbit, 100mbit
-        #[arg(long, value_name = "RATE")]
-        bandwidth: Option<String>,
-        /// Time that the links add to a round trip between two nodes: 0.2ms in a local network
-        #[arg(long, value_name = "TIME", value_parser = super::delay::round_trip)]
-        round_trip: Option<Duration>,
-        /// A setting of every node, such as web=127.0.0.1:7780 or balance=off; repeatable
-        #[arg(long = "set", value_name = "KEY=VALUE")]
-        settings: Vec<String>,
-        /// A folder that all nodes mount, and have in their setting `shared`, such as /data; repeatable
-        #[arg(long, value_name = "DIR")]
-        shared: Vec<std::path::PathBuf>,
+        #[command(flatten)]
+        spec: LabSpec,
         /// Print the lab's state as JSON
         #[arg(long)]
         json: bool,
@@ -216,22 +193,7 @@ pub fn main() -> ExitCode {
 
 fn run(verb: Verb) -> Result<u8> {
     match verb {
-        Verb::Up {
-            lab,
-            nodes,
-            cpus_per_node,
-            own_cpus,
-            mem_per_node,
-            bandwidth,
-            round_trip,
-            settings,
-            shared,
-            json,
-        } => up(
-            &Place::new(&lab.name)?,
-            &Wishes { nodes, cpus_per_node, own_cpus, mem_per_node, settings, shared, bandwidth, round_trip },
-            json,
-        ),
+        Verb::Up { lab, spec, json } => up(&Place::new(&lab.name)?, &spec, json),
         Verb::Exec { lab, user, unlimited, node, command } => {
             exec::exec(&Place::new(&lab.name)?, &node, &user, unlimited, &command)
         }
@@ -263,11 +225,11 @@ fn order(lab: &Lab, order: Order) -> Result<u8> {
     Ok(0)
 }
 
-fn up(place: &Place, wishes: &Wishes, json: bool) -> Result<u8> {
+fn up(place: &Place, spec: &LabSpec, json: bool) -> Result<u8> {
     let signals = lifecycle::catch_ending_signals()?;
     let progress =
-        Progress::begin(format!("starting {} nodes, and waiting until they see each other", wishes.nodes));
-    let started = lifecycle::up(place, wishes, Some(&signals))?;
+        Progress::begin(format!("starting {} nodes, and waiting until they see each other", spec.nodes));
+    let started = lifecycle::up(place, spec, Some(&signals))?;
     drop(progress);
     for note in &started.notes {
         eprintln!("moslab: note: {note}");

@@ -1,4 +1,4 @@
-//! Orders to a lab's supervisor: one JSON line over its socket, and one JSON line back.
+//! Orders to a lab's supervisor: one JSON line over its socket, and one back: `null`, or why the order was not carried out.
 
 use super::place::Place;
 use super::state::LabState;
@@ -40,13 +40,6 @@ pub enum Order {
     Down,
 }
 
-/// The supervisor's answer to an order.
-#[derive(Debug, Clone, Serialize, Deserialize)]
-pub struct Answer {
-    /// The reason why the order was not carried out, if so.
-    pub error: Option<String>,
-}
-
 /// Gives an order and waits until it has been carried out.
 pub fn order(place: &Place, order: &Order) -> Result<()> {
     LabState::of_running(place)?;
@@ -54,11 +47,8 @@ pub fn order(place: &Place, order: &Order) -> Result<()> {
         .with_context(|| format!("the keeper of lab {:?} cannot be reached", place.name()))?;
     stream.set_read_timeout(Some(ANSWER_PATIENCE))?;
     write_line(&stream, order)?;
-    let answer: Answer = read_line(&stream).context("the lab's keeper did not answer")?;
-    match answer.error {
-        None => Ok(()),
-        Some(error) => bail!("{error}"),
-    }
+    let failure: Option<String> = read_line(&stream).context("the lab's keeper did not answer")?;
+    failure.map_or(Ok(()), |why| bail!("{why}"))
 }
 
 /// Sends one line.

@@ -13,7 +13,7 @@ use anyhow::{Context, Result, bail};
 use api::advice::advised;
 use nix::errno::Errno;
 use nix::sched::{CloneFlags, setns};
-use nix::sys::signal::{SigSet, Signal, kill, raise};
+use nix::sys::signal::{Signal, kill, raise};
 use nix::sys::signalfd::{SfdFlags, SignalFd};
 use nix::sys::wait::{WaitPidFlag, WaitStatus, waitpid};
 use nix::unistd::Pid;
@@ -36,12 +36,8 @@ pub fn exec(place: &Place, node: &str, user: &str, unlimited: bool, command: &[O
         Some(lab) if !unlimited && node.cpus.is_some() => Some(NodeGroups::of(lab, &node.name).work),
         _ => None,
     };
-    let mut watched: SigSet = PASSED.into_iter().collect();
-    for signal in [Signal::SIGCHLD, Signal::SIGTSTP, Signal::SIGCONT] {
-        watched.add(signal);
-    }
-    watched.thread_block()?;
-    let signals = SignalFd::with_flags(&watched, SfdFlags::SFD_CLOEXEC)?;
+    let watched = [&PASSED[..], &[Signal::SIGCHLD, Signal::SIGTSTP, Signal::SIGCONT]].concat();
+    let signals = super::wait::signals(&watched, SfdFlags::empty())?;
     super::node::keep_to(&node.own_cpus)?;
     enter(init)?;
     let child = own_program()

@@ -1,7 +1,6 @@
 //! Identifies a process by its PID and its start time, as the kernel may have given the PID to another process since.
 
 use serde::{Deserialize, Serialize};
-use std::fs;
 
 /// A process that cannot be confused with a later one of the same PID.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -26,18 +25,8 @@ impl ProcessId {
 
 /// Field 22 of `/proc/PID/stat`; `None` if there is no such process, or if it is a zombie.
 fn started(pid: i32) -> Option<u64> {
-    let stat = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
-    parse_started(&stat)
-}
-
-fn parse_started(stat: &str) -> Option<u64> {
-    // The name (field 2) may contain anything, blanks and parentheses too, so the fields are counted from its end.
-    let (_, after) = stat.rsplit_once(')')?;
-    let mut fields = after.split_ascii_whitespace();
-    match fields.next()? {
-        "Z" | "X" => None,
-        _ => fields.nth(18)?.parse().ok(),
-    }
+    let stat = linux::proc::status::Stat::read(pid).ok()?;
+    stat.number(22).filter(|_| !matches!(stat.field(3), Some("Z" | "X")))
 }
 
 #[cfg(test)]
@@ -52,10 +41,15 @@ mod tests {
     }
 
     #[test]
-    fn names_with_parentheses_and_zombies() {
-        let rest = (3..22).map(|n| n.to_string()).collect::<Vec<_>>().join(" ");
-        assert_eq!(parse_started(&format!("7 (a) R (b) S {} 4711 9", &rest[2..])), Some(4711));
-        assert_eq!(parse_started(&format!("7 (x) Z {} 4711 9", &rest[2..])), None);
-        assert_eq!(parse_started("7 (x"), None);
+    fn a_zombie_is_not_alive() {
+        let mut child =
+            std::process::Command::new("cat").stdin(std::process::Stdio::piped()).spawn().expect("cat");
+        let id = ProcessId::of(child.id() as i32).expect("it runs");
+        drop(child.stdin.take());
+        assert!(
+            crate::wait::until(std::time::Duration::from_secs(60), 2, || (!id.alive()).then_some(()))
+                .is_some()
+        );
+        child.wait().expect("reaped");
     }
 }

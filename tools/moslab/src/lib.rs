@@ -1,7 +1,7 @@
 //! A whole cluster on one machine, for trying it out, for tests and for benchmarks.
 //!
 //! Each node is a set of namespaces with a small init as PID 1 ([`node`]). It has its own network with an address on
-//! the lab's bridge ([`net`]), its own host name, PIDs, `/proc`, `/run`, `/tmp`, `/home` and `/srv` ([`mounts`]), its
+//! the lab's bridge ([`net`]), its own host name, PIDs, `/proc`, `/run`, `/tmp`, `/home` and `/srv` ([`node::mounts`]), its
 //! share of the CPUs ([`cgroup`]), and its own `migd`.
 //!
 //! One process for each lab, the [`supervisor`], owns all of it. The bridge lives in the supervisor's network
@@ -15,22 +15,21 @@
 
 #![forbid(unsafe_code)]
 
-pub mod bench;
-pub mod binaries;
-pub mod cgroup;
+mod bench;
+mod binaries;
+mod cgroup;
 pub mod cli;
-pub mod control;
-pub mod daemon;
-pub mod delay;
-pub mod demo;
-pub mod exec;
-pub mod identity;
-pub mod lifecycle;
-pub mod login;
-pub mod mounts;
-pub mod net;
-pub mod node;
-pub mod place;
-pub mod state;
-pub mod supervisor;
-pub mod sweep;
+mod control;
+mod daemon;
+mod demo;
+mod exec;
+mod identity;
+mod lifecycle;
+mod login;
+mod net;
+mod node;
+mod place;
+mod state;
+mod supervisor;
+mod sweep;
+mod wait;

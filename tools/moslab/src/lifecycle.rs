@@ -2,16 +2,13 @@
 
 use super::binaries::own_program;
 use super::control::{self, Order};
-use super::identity::ProcessId;
 use super::place::{self, MAX_NODES, Place};
 use super::state::LabState;
 use super::supervisor::Options;
-use super::{binaries, login, sweep};
+use super::{binaries, login, sweep, wait};
 use anyhow::{Context, Result, bail};
 use api::advice::advised;
-use nix::errno::Errno;
-use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
-use nix::sys::signal::{SigSet, Signal};
+use nix::sys::signal::Signal;
 use nix::sys::signalfd::{SfdFlags, SignalFd};
 use std::fs;
 use std::io::{BufRead, BufReader, Write};
@@ -19,25 +16,33 @@ use std::os::fd::AsFd;
 use std::process::{Child, ChildStdin, ChildStdout, Stdio};
 use std::time::Duration;
 
-/// The user's choices for a lab.
-#[derive(Debug, Clone, Default)]
-pub struct Wishes {
-    /// Number of nodes.
+// The options of `moslab up`. A doc comment here would become the text of its help.
+#[derive(Debug, Clone, Default, clap::Args)]
+pub struct LabSpec {
+    /// How many nodes
+    #[arg(short = 'n', long, default_value_t = 3)]
     pub nodes: u32,
-    /// CPUs of each node, 0: no limit. One number for all, or one a node. Empty: an equal share.
+    /// CPUs for the work of each node, its daemon aside (default: an equal share; 0: no limit); one number, or one a node: 0.5,0.5,1
+    #[arg(long, value_name = "F", value_delimiter = ',')]
     pub cpus_per_node: Vec<f64>,
-    /// Each node runs on other CPUs, and has all of their time.
+    /// Divide this machine's CPUs among the nodes, daemons included, so that no two nodes run on the same one
+    #[arg(long, conflicts_with = "cpus_per_node")]
     pub own_cpus: bool,
-    /// Memory that each node reports. One size for all, or one a node. Empty: the machine's memory.
+    /// Memory that each node says it has (it is not held to that): one size, or one a node: 512M,4G
+    #[arg(long, value_name = "SIZE", value_delimiter = ',')]
     pub mem_per_node: Vec<String>,
-    /// Settings of every node, as `KEY=VALUE`.
-    pub settings: Vec<String>,
-    /// Folders that all nodes mount.
-    pub shared: Vec<std::path::PathBuf>,
-    /// Rate of each node's link, as `tc` takes it.
+    /// Rate of each node's link, as `tc` takes it: 1gbit, 100mbit
+    #[arg(long, value_name = "RATE")]
     pub bandwidth: Option<String>,
-    /// Time that the links add to a round trip between two nodes.
+    /// Time that the links add to a round trip between two nodes: 0.2ms in a local network
+    #[arg(long, value_name = "TIME", value_parser = super::net::delay::round_trip)]
     pub round_trip: Option<Duration>,
+    /// A setting of every node, such as web=127.0.0.1:7780 or balance=off; repeatable
+    #[arg(long = "set", value_name = "KEY=VALUE")]
+    pub settings: Vec<String>,
+    /// A folder that all nodes mount, and have in their setting `shared`, such as /data; repeatable
+    #[arg(long, value_name = "DIR")]
+    pub shared: Vec<std::path::PathBuf>,
 }
 
 /// A lab that is up. It ends with this process unless this value is released.
@@ -45,7 +50,7 @@ pub struct Wishes {
 pub struct Started {
     keeper: Child,
     tie: Option<ChildStdin>,
-    /// Wishes that could not be fulfilled, in words.
+    /// Options that could not be honoured, in words.
     pub notes: Vec<String>,
 }
 
@@ -67,22 +72,26 @@ impl Started {
 }
 
 /// Starts a lab and waits until every node sees every other. `signals` end the start half-way.
-pub fn up(place: &Place, wishes: &Wishes, signals: Option<&SignalFd>) -> Result<Started> {
+pub fn up(place: &Place, spec: &LabSpec, signals: Option<&SignalFd>) -> Result<Started> {
     if !nix::unistd::geteuid().is_root() {
         bail!(advised("a lab needs namespaces, links and control groups", "run moslab as root"));
     }
-    if wishes.nodes == 0 || wishes.nodes > MAX_NODES {
-        bail!("a lab has 1 to {MAX_NODES} nodes, not {}", wishes.nodes);
+    if spec.nodes == 0 || spec.nodes > MAX_NODES {
+        bail!("a lab has 1 to {MAX_NODES} nodes, not {}", spec.nodes);
     }
     let options = Options {
-        nodes: wishes.nodes,
-        cpus: shares(wishes)?,
-        own_cpus: if wishes.own_cpus { divide(&linux::sched::allowed(), wishes.nodes)? } else { Vec::new() },
-        mem: memories(wishes)?,
-        settings: settings(wishes)?,
-        shared: wishes.shared.iter().map(|folder| super::mounts::shareable(folder)).collect::<Result<_>>()?,
-        bandwidth: wishes.bandwidth.clone(),
-        round_trip: wishes.round_trip,
+        nodes: spec.nodes,
+        cpus: shares(spec)?,
+        own_cpus: if spec.own_cpus { divide(&linux::sched::allowed(), spec.nodes)? } else { Vec::new() },
+        mem: memories(spec)?,
+        settings: settings(spec)?,
+        shared: spec
+            .shared
+            .iter()
+            .map(|folder| super::node::mounts::shareable(folder))
+            .collect::<Result<_>>()?,
+        bandwidth: spec.bandwidth.clone(),
+        round_trip: spec.round_trip,
         binaries: binaries::folder()?,
         user: login::ordinary_user()?,
     };
@@ -99,8 +108,8 @@ pub fn up(place: &Place, wishes: &Wishes, signals: Option<&SignalFd>) -> Result<
 }
 
 /// Each node's share of the CPUs: an equal one unless the user has chosen another.
-fn shares(wishes: &Wishes) -> Result<Vec<Option<f64>>> {
-    let (told, nodes) = (&wishes.cpus_per_node, wishes.nodes as usize);
+fn shares(spec: &LabSpec) -> Result<Vec<Option<f64>>> {
+    let (told, nodes) = (&spec.cpus_per_node, spec.nodes as usize);
     if let Some(cpus) = told.iter().find(|cpus| !(**cpus >= 0.0 && cpus.is_finite())) {
         bail!(advised(
             format!("--cpus-per-node {cpus} is no number of CPUs"),
@@ -109,7 +118,7 @@ fn shares(wishes: &Wishes) -> Result<Vec<Option<f64>>> {
     }
     let limit = |cpus: f64| (cpus > 0.0).then_some(cpus);
     match told.as_slice() {
-        [] if wishes.own_cpus => Ok(vec![None; nodes]),
+        [] if spec.own_cpus => Ok(vec![None; nodes]),
         [] => {
             let cpus = std::thread::available_parallelism()?.get() as f64;
             Ok(vec![Some((cpus / nodes as f64 * 100.0).floor().max(1.0) / 100.0); nodes])
@@ -138,13 +147,13 @@ fn divide(cpus: &[usize], nodes: u32) -> Result<Vec<Vec<usize>>> {
 }
 
 /// The text of the nodes' settings file, if they need one.
-fn settings(wishes: &Wishes) -> Result<Option<String>> {
-    let text = (!wishes.settings.is_empty()).then(|| setup::config::file_with(&wishes.settings)).transpose();
+fn settings(spec: &LabSpec) -> Result<Option<String>> {
+    let text = (!spec.settings.is_empty()).then(|| setup::config::file_with(&spec.settings)).transpose();
     Ok(text.map_err(|why| advised(why, "`migd --help` and `mosctl policy show` list the settings"))?)
 }
 
-fn memories(wishes: &Wishes) -> Result<Vec<String>> {
-    let (told, nodes) = (&wishes.mem_per_node, wishes.nodes as usize);
+fn memories(spec: &LabSpec) -> Result<Vec<String>> {
+    let (told, nodes) = (&spec.mem_per_node, spec.nodes as usize);
     if let Some(size) = told.iter().find(|size| api::quantity::size(size).is_err()) {
         bail!(advised(format!("--mem-per-node {size} is no size"), "use 512M or 4G"));
     }
@@ -174,7 +183,7 @@ fn claim(place: &Place, options: &Options) -> Result<Child> {
         fs::create_dir_all(&dir).with_context(|| format!("{} cannot be made", dir.display()))?;
     }
     let log = fs::File::create(place.keeper_log())?;
-    let keeper = own_program()
+    let mut keeper = own_program()
         .args(["__keeper", place.name(), &serde_json::to_string(options)?])
         .current_dir("/")
         .stdin(Stdio::piped())
@@ -182,33 +191,25 @@ fn claim(place: &Place, options: &Options) -> Result<Child> {
         .stderr(log)
         .spawn()
         .context("the lab's keeper cannot be started")?;
-    await_claimed(place, keeper)
-}
-
-/// Waits until the state names the supervisor. The caller holds the lock until then, so that no other command removes
-/// the new lab.
-fn await_claimed(place: &Place, mut keeper: Child) -> Result<Child> {
-    for _ in 0..5000 {
-        if let Ok(Some(state)) = LabState::load(place)
-            && state.keeper.pid == keeper.id() as i32
-        {
-            return Ok(keeper);
-        }
-        if keeper.try_wait()?.is_some() {
-            // The supervisor has written the reason to its output.
-            return Ok(keeper);
-        }
-        std::thread::sleep(Duration::from_millis(2));
-    }
-    bail!(advised("the lab's keeper says nothing", format!("see its log, {}", place.keeper_log().display())))
+    // The lock is held until the state names the supervisor, so that no other command removes the new lab.
+    let claimed = wait::until(Duration::from_secs(30), 2, || {
+        let is_named =
+            matches!(LabState::load(place), Ok(Some(state)) if state.keeper.pid == keeper.id() as i32);
+        // One that has ended has written the reason to its output.
+        (is_named || !matches!(keeper.try_wait(), Ok(None))).then_some(())
+    });
+    let next = format!("see its log, {}", place.keeper_log().display());
+    Ok(claimed.map(|()| keeper).ok_or_else(|| advised("the lab's keeper says nothing", next))?)
 }
 
 /// Reads the supervisor's progress until the lab is ready.
 fn follow(started: &mut Started, said: ChildStdout, signals: Option<&SignalFd>) -> Result<()> {
     let mut said = BufReader::new(said);
     loop {
-        if said.buffer().is_empty() {
-            wait_for_line(&said, signals)?;
+        if said.buffer().is_empty()
+            && wait::readable([Some(said.get_ref().as_fd()), signals.map(AsFd::as_fd)])?[1]
+        {
+            return Err(Interrupted.into());
         }
         let mut line = String::new();
         if said.read_line(&mut line)? == 0 {
@@ -223,19 +224,6 @@ fn follow(started: &mut Started, said: ChildStdout, signals: Option<&SignalFd>) 
     }
 }
 
-fn wait_for_line(said: &BufReader<ChildStdout>, signals: Option<&SignalFd>) -> Result<()> {
-    let mut fds = vec![PollFd::new(said.get_ref().as_fd(), PollFlags::POLLIN)];
-    fds.extend(signals.map(|fd| PollFd::new(fd.as_fd(), PollFlags::POLLIN)));
-    match poll(&mut fds, PollTimeout::NONE) {
-        Ok(_) | Err(Errno::EINTR) => {}
-        Err(errno) => return Err(errno).context("waiting for the keeper failed"),
-    }
-    if fds.get(1).and_then(PollFd::revents).is_some_and(|events| !events.is_empty()) {
-        return Err(Interrupted.into());
-    }
-    Ok(())
-}
-
 /// The error after a signal that asked this program to end.
 #[derive(Debug, thiserror::Error)]
 #[error("interrupted; the lab is gone")]
@@ -243,12 +231,7 @@ pub struct Interrupted;
 
 /// Blocks the signals that end a command, and makes them readable.
 pub fn catch_ending_signals() -> Result<SignalFd> {
-    let mut ending = SigSet::empty();
-    for signal in [Signal::SIGINT, Signal::SIGTERM, Signal::SIGHUP, Signal::SIGQUIT] {
-        ending.add(signal);
-    }
-    ending.thread_block()?;
-    Ok(SignalFd::with_flags(&ending, SfdFlags::SFD_CLOEXEC)?)
+    wait::signals(&[Signal::SIGINT, Signal::SIGTERM, Signal::SIGHUP, Signal::SIGQUIT], SfdFlags::empty())
 }
 
 /// Ends the lab, and then this program, when a signal arrives.
@@ -276,18 +259,9 @@ pub fn down(place: &Place) -> Result<bool> {
     if let Ok(state) = LabState::of_running(place) {
         // If the supervisor does not answer, the sweep kills it and does its work.
         let _ = control::order(place, &Order::Down);
-        await_end(state.keeper);
+        // The supervisor removes the state first, and is the last of the lab to go.
+        wait::until(Duration::from_secs(5), 5, || (!state.keeper.alive()).then_some(()));
     }
     sweep::sweep_locked(place)?;
     Ok(true)
-}
-
-/// Waits for the end of the supervisor. It removes the lab's state first, and is the last of the lab to go.
-fn await_end(keeper: ProcessId) {
-    for _ in 0..1000 {
-        if !keeper.alive() {
-            return;
-        }
-        std::thread::sleep(Duration::from_millis(5));
-    }
 }

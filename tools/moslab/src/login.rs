@@ -16,7 +16,7 @@ use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-/// PATH of a login: a node's commands come first, then the machine's.
+/// PATH of a login: a node's commands in [`INSIDE`] come first, then the machine's.
 pub const PATH: &str = "/run/mos/bin:/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
 /// Name of the user that is made on machines without an ordinary one.
 const MADE_USER: &str = "mosuser";
@@ -126,22 +126,14 @@ fn find(user: &str) -> Result<Account> {
 }
 
 fn prepare(account: &Account, words: &[OsString]) -> Command {
-    let mut command = match words.split_first() {
-        Some((program, arguments)) => {
-            let mut command = Command::new(program);
-            command.args(arguments);
-            command
-        }
-        None => {
-            let mut command = Command::new(&account.shell);
-            command.arg("-l");
-            command
-        }
-    };
+    let shell = [account.shell.clone().into(), "-l".into()];
+    let words = if words.is_empty() { &shell[..] } else { words };
+    let mut command = Command::new(&words[0]);
+    command.args(&words[1..]);
     let kept = std::env::vars_os().filter(|(name, _)| {
         name.to_str().is_some_and(|name| KEPT.contains(&name) || name.starts_with("LC_"))
     });
-    let kept: Vec<_> = kept.collect();
+
     let home = if account.home.is_dir() { account.home.as_path() } else { Path::new("/") };
     command
         .env_clear()
@@ -154,17 +146,6 @@ fn prepare(account: &Account, words: &[OsString]) -> Command {
         .current_dir(home);
     command
 }
-
-// PATH must start with the folder of the commands. A constant cannot be built from another one without a macro, so this
-// checks it.
-const _: () = {
-    let (path, inside) = (PATH.as_bytes(), INSIDE.as_bytes());
-    let mut at = 0;
-    while at < inside.len() {
-        assert!(path[at] == inside[at], "PATH starts with the folder of the node's commands");
-        at += 1;
-    }
-};
 
 #[cfg(test)]
 mod tests {

@@ -26,7 +26,7 @@ pub struct LabState {
     pub bandwidth: Option<String>,
     /// Control groups that were made for the lab, one for each controller's hierarchy.
     pub cgroups: Vec<PathBuf>,
-    /// Wishes that could not be fulfilled, in words.
+    /// Options that could not be honoured, in words.
     pub notes: Vec<String>,
     /// The nodes in order.
     pub nodes: Vec<NodeState>,

@@ -6,16 +6,15 @@
 
 use super::binaries::own_program;
 use super::cgroup::{self, CpuController};
-use super::control::{self, Answer, Order};
+use super::control::{self, Order};
 use super::daemon;
-use super::delay::DelayLine;
 use super::identity::ProcessId;
-use super::node::NodeConfig;
+use super::net::delay::DelayLine;
+use super::node::{NodeConfig, mounts};
 use super::place::{PORT, Place, node_name};
 use super::state::{LabState, NodeState};
-use super::{mounts, net, sweep};
+use super::{net, sweep, wait};
 use anyhow::{Context, Result, bail};
-use nix::errno::Errno;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use nix::sched::{CloneFlags, unshare};
 use nix::sys::signal::{SigSet, Signal};
@@ -83,12 +82,7 @@ pub fn main(place: Place, options: Options) -> Result<u8> {
     // Signals that the starting command had blocked must not stay blocked here and in the nodes.
     SigSet::all().thread_unblock()?;
     nix::unistd::setsid().context("the keeper gets no session of its own")?;
-    let mut asked_to_end = SigSet::empty();
-    for signal in [Signal::SIGTERM, Signal::SIGINT, Signal::SIGHUP] {
-        asked_to_end.add(signal);
-    }
-    asked_to_end.thread_block()?;
-    let signals = SignalFd::with_flags(&asked_to_end, SfdFlags::SFD_CLOEXEC)?;
+    let signals = wait::signals(&[Signal::SIGTERM, Signal::SIGINT, Signal::SIGHUP], SfdFlags::empty())?;
     let mut keeper = Keeper::new(place, options)?;
     keeper.state.save(&keeper.place)?;
     let result = keeper.bring_up().and_then(|listener| {
@@ -96,13 +90,7 @@ pub fn main(place: Place, options: Options) -> Result<u8> {
         keeper.serve(&listener, &signals)
     });
     keeper.tear_down();
-    match result {
-        Ok(()) => Ok(0),
-        Err(error) => {
-            say(&format!("failed {error:#}"));
-            Err(error)
-        }
-    }
+    result.map(|()| 0).inspect_err(|error| say(&format!("failed {error:#}")))
 }
 
 fn say(line: &str) {
@@ -148,7 +136,6 @@ impl Keeper {
         self.state.save(&self.place)?;
         for index in 0..self.state.nodes.len() {
             self.start_node(index)?;
-            say(&format!("started {}", self.state.nodes[index].name));
         }
         self.await_joined()?;
         let listener = UnixListener::bind(self.place.control_socket())?;
@@ -314,19 +301,8 @@ impl Keeper {
     fn serve(&mut self, listener: &UnixListener, signals: &SignalFd) -> Result<()> {
         loop {
             let stdin = std::io::stdin();
-            let mut fds = vec![
-                PollFd::new(listener.as_fd(), PollFlags::POLLIN),
-                PollFd::new(signals.as_fd(), PollFlags::POLLIN),
-            ];
-            if self.tied {
-                fds.push(PollFd::new(stdin.as_fd(), PollFlags::POLLIN));
-            }
-            match poll(&mut fds, PollTimeout::NONE) {
-                Ok(_) | Err(Errno::EINTR) => {}
-                Err(errno) => return Err(errno).context("the keeper cannot wait"),
-            }
-            let ready = |at: usize| fds.get(at).and_then(PollFd::revents).is_some_and(|r| !r.is_empty());
-            let (client, signal, command) = (ready(0), ready(1), ready(2));
+            let fds = [Some(listener.as_fd()), Some(signals.as_fd()), self.tied.then(|| stdin.as_fd())];
+            let [client, signal, command] = wait::readable(fds)?;
             if signal {
                 return Ok(());
             }
@@ -359,28 +335,17 @@ impl Keeper {
             self.tear_down();
         }
         // The client may have given up waiting.
-        let _ = control::write_line(&stream, &Answer { error });
+        let _ = control::write_line(&stream, &error);
         down
     }
 
     fn obey(&mut self, order: Order) -> Result<()> {
         match order {
             Order::Down => Ok(()),
-            Order::Kill { node } => {
-                let index = self.index(&node)?;
-                self.kill_node(index)
-            }
+            Order::Kill { node } => self.kill_node(self.index(&node)?),
             Order::Partition { nodes } => self.partition(&nodes),
-            Order::Heal => {
-                for index in 0..self.state.nodes.len() {
-                    self.put_on_island(index, 0)?;
-                }
-                Ok(())
-            }
-            Order::Restart { node, daemon_only } => {
-                let index = self.index(&node)?;
-                self.restart(index, daemon_only)
-            }
+            Order::Heal => (0..self.state.nodes.len()).try_for_each(|index| self.put_on_island(index, 0)),
+            Order::Restart { node, daemon_only } => self.restart(self.index(&node)?, daemon_only),
         }
     }
 

@@ -12,22 +12,19 @@ use std::ffi::OsString;
 use std::fs;
 use std::os::unix::ffi::OsStringExt;
 use std::path::{Path, PathBuf};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 /// Time that a killed process may take to be gone.
 const DEATH_PATIENCE: Duration = Duration::from_secs(10);
 
 /// Kills a process, unless its PID belongs to another one by now, and waits until it is gone.
 pub fn kill(process: ProcessId) {
-    let until = Instant::now() + DEATH_PATIENCE;
     if !process.alive() {
         return;
     }
     // The process may end by itself in between.
     let _ = send(Pid::from_raw(process.pid), Signal::SIGKILL);
-    while process.alive() && Instant::now() < until {
-        std::thread::sleep(Duration::from_millis(2));
-    }
+    super::wait::until(DEATH_PATIENCE, 2, || (!process.alive()).then_some(()));
 }
 
 /// Removes the rest of a lab whose supervisor is gone, or does not answer.

@@ -17,7 +17,7 @@ const AGAIN_AFTER: Duration = Duration::from_secs(1);
 /// Limit of news that wait to be shown. A slow terminal holds up the daemon's stream instead of filling memory.
 const NEWS: usize = 4;
 /// Limit of requests that wait for the daemon.
-const WISHES: usize = 4;
+const REQUESTS: usize = 4;
 
 /// News from the daemon.
 #[derive(Debug)]
@@ -39,7 +39,7 @@ pub enum News {
 pub struct Feed {
     /// News in the order of their arrival.
     pub news: Receiver<News>,
-    wishes: SyncSender<(Request, String)>,
+    requests: SyncSender<(Request, String)>,
     whole: Arc<AtomicBool>,
     shows_queue: Sender<bool>,
 }
@@ -48,9 +48,11 @@ impl Feed {
     /// Starts the threads. `whole`: the jobs of all nodes are wanted.
     pub fn start(socket: &Socket, whole: bool) -> std::io::Result<Feed> {
         let (tell, news) = sync_channel(NEWS);
-        let (wishes, to_do) = sync_channel(WISHES);
+        let (requests, to_do) = sync_channel(REQUESTS);
         let (own, answers) = (socket.clone(), tell.clone());
-        std::thread::Builder::new().name("wishes".into()).spawn(move || fulfil(&own, &to_do, &answers))?;
+        std::thread::Builder::new()
+            .name("requests".into())
+            .spawn(move || send_requests(&own, &to_do, &answers))?;
         let ((shows_queue, switched), own, views) = (channel(), socket.clone(), tell.clone());
         std::thread::Builder::new()
             .name("queue".into())
@@ -58,7 +60,7 @@ impl Feed {
         let whole = Arc::new(AtomicBool::new(whole));
         let (own, wanted) = (socket.clone(), Arc::clone(&whole));
         std::thread::Builder::new().name("watch".into()).spawn(move || watch(&own, &tell, &wanted))?;
-        Ok(Feed { news, wishes, whole, shows_queue })
+        Ok(Feed { news, requests, whole, shows_queue })
     }
 
     /// Asks for the jobs of all nodes from the next snapshot on, or for those of this one.
@@ -73,12 +75,12 @@ impl Feed {
 
     /// Sends a request to the daemon; `false`: too many are waiting already.
     pub fn ask(&self, request: Request, doing: String) -> bool {
-        !matches!(self.wishes.try_send((request, doing)), Err(TrySendError::Full(_)))
+        !matches!(self.requests.try_send((request, doing)), Err(TrySendError::Full(_)))
     }
 }
 
-fn fulfil(socket: &Socket, wishes: &Receiver<(Request, String)>, answers: &SyncSender<News>) {
-    while let Ok((request, doing)) = wishes.recv() {
+fn send_requests(socket: &Socket, requests: &Receiver<(Request, String)>, answers: &SyncSender<News>) {
+    while let Ok((request, doing)) = requests.recv() {
         let answer = socket.connect().and_then(|mut client| client.call(&request));
         if answers.send(News::Answer(doing, Box::new(answer))).is_err() {
             return;

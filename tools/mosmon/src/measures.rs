@@ -33,6 +33,16 @@ pub fn measure(bars: Bars, node: &NodeInfo) -> f64 {
     if value.is_finite() { value.max(0.0) } else { 0.0 }
 }
 
+/// The value of a node's bar as text.
+pub fn in_words(bars: Bars, node: &NodeInfo) -> String {
+    match bars {
+        _ if node.state == "down" => "-".into(),
+        Bars::Load => format!("{:.2}", node.load),
+        Bars::Speed => node.speed.to_string(),
+        Bars::Memory | Bars::Utilisation => format!("{:.0}%", measure(bars, node) * 100.0),
+    }
+}
+
 /// The memory in use on a node, bytes.
 pub fn used(node: &NodeInfo) -> u64 {
     node.mem_total_bytes.saturating_sub(node.mem_available_bytes)

@@ -2,7 +2,7 @@
 //! panics. While the monitor is stopped, the shell has it.
 
 use super::feed::{Feed, News};
-use super::monitor::{Link, Monitor, Wish};
+use super::monitor::{Effect, Link, Monitor};
 use super::{signals, view};
 use api::{ApiError, ErrorKind, Request, Response};
 use command_line::arguments::Socket;
@@ -99,12 +99,12 @@ fn show(
                 continue;
             }
             match monitor.key(key) {
-                Wish::Draw => {}
-                Wish::Quit => return Ok(None),
-                Wish::Suspend => suspend(terminal)?,
-                Wish::Scope(whole) => feed.widen(whole),
-                Wish::Queue(is_shown) => feed.follow_queue(is_shown),
-                Wish::Ask(request, doing) => {
+                Effect::Draw => {}
+                Effect::Quit => return Ok(None),
+                Effect::Suspend => suspend(terminal)?,
+                Effect::Scope(whole) => feed.widen(whole),
+                Effect::Queue(is_shown) => feed.follow_queue(is_shown),
+                Effect::Ask(request, doing) => {
                     monitor.message = format!("{doing} …");
                     if !feed.ask(request, doing) {
                         monitor.message = "the daemon is still busy with what was asked before".into();

@@ -2,14 +2,27 @@
 
 use api::Response;
 use mock_daemon::{Daemon, snapshot};
+use parking_lot::Mutex;
 use std::io::{Read, Write};
 use std::process::{Child, Command, ExitStatus, Stdio};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 const MOSMON: &str = env!("CARGO_BIN_EXE_mosmon");
 const TAKEN: &str = "\u{1b}[?1049h";
 const GIVEN_BACK: &str = "\u{1b}[?1049l";
+
+/// Waits for a condition. `false`: it has not come within a minute.
+fn comes(mut is_so: impl FnMut() -> bool) -> bool {
+    let until = Instant::now() + Duration::from_secs(60);
+    while !is_so() {
+        if Instant::now() > until {
+            return false;
+        }
+        std::thread::sleep(Duration::from_millis(20));
+    }
+    true
+}
 
 /// A terminal with mosmon in it, made by `script(1)`, which every Debian has.
 struct Screen {
@@ -45,22 +58,18 @@ impl Screen {
         std::thread::spawn(move || {
             let mut buffer = [0; 4096];
             while let Ok(n @ 1..) = out.read(&mut buffer) {
-                keep.lock().expect("lock").extend_from_slice(&buffer[..n]);
+                keep.lock().extend_from_slice(&buffer[..n]);
             }
         });
         Screen { script, seen }
     }
 
     fn text(&self) -> String {
-        String::from_utf8_lossy(&self.seen.lock().expect("lock")).into_owned()
+        String::from_utf8_lossy(&self.seen.lock()).into_owned()
     }
 
     fn wait_for(&self, what: &str) {
-        let until = Instant::now() + Duration::from_secs(20);
-        while !self.text().contains(what) {
-            assert!(Instant::now() < until, "{what:?} does not come:\n{:?}", self.text());
-            std::thread::sleep(Duration::from_millis(20));
-        }
+        assert!(comes(|| self.text().contains(what)), "{what:?} does not come:\n{:?}", self.text());
     }
 
     fn press(&mut self, keys: &str) {
@@ -70,20 +79,10 @@ impl Screen {
 
     /// Waits for mosmon's end. It must have given the terminal back.
     fn end(mut self) -> ExitStatus {
-        let until = Instant::now() + Duration::from_secs(20);
-        let status = loop {
-            if let Some(status) = self.script.try_wait().expect("waits") {
-                break status;
-            }
-            if Instant::now() > until {
-                let _ = self.script.kill();
-                panic!("it does not end:\n{:?}", self.text());
-            }
-            std::thread::sleep(Duration::from_millis(20));
-        };
+        assert!(comes(|| self.script.try_wait().expect("waits").is_some()), "no end:\n{:?}", self.text());
         self.wait_for(GIVEN_BACK);
         assert!(!self.text().contains("panicked"), "{}", self.text());
-        status
+        self.script.wait().expect("it has ended")
     }
 }
 
@@ -115,14 +114,10 @@ fn keys_reach_the_daemon_and_q_ends_it() {
         screen.wait_for(wanted);
     }
     screen.press("H");
-    let until = Instant::now() + Duration::from_secs(20);
     let moved = |requests: &[serde_json::Value]| {
         requests.iter().any(|r| r["request"] == "migrate" && r["what"] == "42" && r["to"] == "home")
     };
-    while !moved(&daemon.requests()) {
-        assert!(Instant::now() < until, "{:?}", daemon.requests());
-        std::thread::sleep(Duration::from_millis(20));
-    }
+    assert!(comes(|| moved(&daemon.requests())), "{:?}", daemon.requests());
     screen.press("q");
     assert!(screen.end().success());
 }
@@ -169,13 +164,10 @@ fn a_terminal_that_goes_takes_it_along() {
     let pid = std::fs::read_to_string(daemon.folder().join("pid")).expect("told");
     // Killing script, which holds the other end of the terminal, is like closing a window.
     drop(screen);
-    let until = Instant::now() + Duration::from_secs(10);
+
     let runs = || {
         let stat = std::fs::read_to_string(format!("/proc/{}/stat", pid.trim())).unwrap_or_default();
         !stat.is_empty() && !stat.contains(") Z ")
     };
-    while runs() {
-        assert!(Instant::now() < until, "mosmon {} runs on without a terminal", pid.trim());
-        std::thread::sleep(Duration::from_millis(20));
-    }
+    assert!(comes(|| !runs()), "mosmon {} runs on without a terminal", pid.trim());
 }

@@ -64,7 +64,7 @@ fn read(text: &str, now_ms: u64, is_coming: bool) -> Result<u64, String> {
         Some(day(date)?.and_time(time(clock)?))
     });
     let wrong =
-        || format!("`{}` is no time (like 18:00, 2027-01-31T18:00, now+2hours)", api::files::shortened(text));
+        || format!("`{}` is no time (like 18:00, 2027-01-31T18:00, now+2hours)", api::shortened(text));
     found.and_then(unix_ms).ok_or_else(wrong)
 }
 

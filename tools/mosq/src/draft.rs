@@ -6,7 +6,7 @@ use command_line::output;
 use nix::sys::stat::{Mode, umask};
 use queue_api::client::Client;
 use queue_api::variables::{self, Inside};
-use queue_api::{Dialect, Launch, Request, Response, Spec, Text};
+use queue_api::{Dialect, Entry, Launch, Request, Response, Spec, Text};
 use std::os::unix::ffi::OsStrExt;
 
 /// The most bytes of a job's name.
@@ -110,6 +110,14 @@ impl Draft {
     pub fn submit(&self, client: &mut Client) -> Result<u64, ApiError> {
         match client.call(&Request::Submit(self.spec.clone().into(), self.launch.clone().into()))? {
             Response::Submitted(job) => Ok(job),
+            other => Err(unexpected(&other)),
+        }
+    }
+
+    /// Asks where and when the job could start.
+    pub fn forecast(&self, client: &mut Client) -> Result<Entry, ApiError> {
+        match client.call(&Request::Forecast(self.spec.clone().into(), self.launch.clone().into()))? {
+            Response::Forecast(entry) => Ok(*entry),
             other => Err(unexpected(&other)),
         }
     }

@@ -25,6 +25,9 @@ use std::process::ExitCode;
 pub fn main() -> ExitCode {
     let mut words = std::env::args_os().map(Text::from);
     let called = words.next().unwrap_or_default();
+    if called.0 == steps::own_pid::NAME.as_bytes() {
+        return steps::own_pid::main(words).into();
+    }
     match shims::ALL.iter().find(|shim| called.path().file_name().is_some_and(|name| name == shim.0.name)) {
         Some(shim) => shim.run(words).into(),
         None => match native::run(command_line::arguments::parse()) {

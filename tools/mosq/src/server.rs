@@ -93,7 +93,7 @@ pub fn nodes_of(entry: &Entry) -> String {
 /// A list of nodes in the order of their names and numbers.
 pub fn sorted_list<'a>(names: impl Iterator<Item = &'a str>) -> String {
     let mut names = Vec::from_iter(names);
-    names.sort_by_key(|name| (name.trim_end_matches(char::is_numeric), name.len(), *name));
+    names.sort_by_key(|name| queue_api::node_order(name));
     api::node_list::compress(names)
 }
 

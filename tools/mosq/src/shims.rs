@@ -1,22 +1,15 @@
 //! The commands of Slurm and Grid Engine. Each is a link to this program, which tells them apart by the name that it was called by.
 
-use crate::grid_engine::{control, qacct, qrsh, qstat, qsub};
+use crate::grid_engine::{ROOT_BESIDE, control, qacct, qrsh, qstat, qsub};
 use crate::input::options::{Line, Syntax};
-use crate::slurm::{accounts, sacct, sbatch, scancel, scontrol, sinfo, squeue, srun};
+use crate::slurm::{SLURM_RELEASE, accounts, sacct, sbatch, scancel, scontrol, sinfo, squeue, srun};
 use crate::stop::{Ending, Stop, tell};
 use api::{ApiError, ErrorKind};
 use command_line::output;
 use queue_api::variables::ARCHITECTURE;
 use queue_api::{Dialect, Text};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::{fs, io};
-
-/// The release of Slurm whose options and formats the commands have. Tools choose their options by it.
-pub const SLURM_RELEASE: &str = "22.05.8";
-/// `SGE_ROOT` within a folder of links. MPI libraries look for `qrsh` in its `bin/$ARC`.
-const ROOT_BESIDE: &str = ".gridengine";
-/// `SGE_ROOT` of the Debian package.
-const ROOT_OF_PACKAGE: &str = "/usr/lib/mosq/gridengine";
 
 /// A command: what it takes, what it does, and its exit status for a wrong command line.
 pub struct Shim(pub &'static Syntax, fn(Line) -> Ending, u8);
@@ -106,14 +99,4 @@ pub fn link(folder: &Path) -> Result<Vec<&'static str>, ApiError> {
             .map_err(|error| failed(link, error))?;
     }
     Ok(names)
-}
-
-/// The `SGE_ROOT` of the links by which this program was called, or else of those in `PATH`.
-pub fn grid_engine_root() -> PathBuf {
-    let called = PathBuf::from(std::env::args_os().next().unwrap_or_default());
-    let own = called.parent().filter(|folder| !folder.as_os_str().is_empty()).map(PathBuf::from);
-    let path = std::env::var_os("PATH").unwrap_or_default();
-    let mut roots =
-        own.into_iter().chain(std::env::split_paths(&path)).map(|folder| folder.join(ROOT_BESIDE));
-    roots.find_map(|root| root.canonicalize().ok()).unwrap_or(ROOT_OF_PACKAGE.into())
 }

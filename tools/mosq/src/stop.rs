@@ -44,7 +44,7 @@ impl Stop {
 pub fn unexpected(response: &Response) -> ApiError {
     let what = "the queue gave an answer that does not belong to the question";
     let next = "are the tools and the daemon of the same version? see `mosctl status`";
-    output::error(ErrorKind::Failed, what, &api::files::shortened(&format!("{response:?}")), next)
+    output::error(ErrorKind::Failed, what, &api::shortened(&format!("{response:?}")), next)
 }
 
 /// Writes lines to standard error, with their control characters replaced.

@@ -128,7 +128,7 @@ impl Checkpoints {
     }
 
     /// Starts the process that runs beside a job whose checkpoints go to a bucket, or which other nodes may take over. That
-    /// must be done before this process becomes a job, or the escort would be part of it.
+    /// must be done before this process becomes a job, or the uploader would be part of it.
     pub fn start_escort(
         &self,
         wishes: &Checkpointing,
@@ -141,17 +141,17 @@ impl Checkpoints {
         if url.is_none() && lease.is_none() {
             return Ok(());
         }
-        let mut escort = checkpoints::shelf("escort");
-        escort.args([format!("--pid={}", std::process::id()), format!("--keep={}", wishes.keep)]);
-        escort.arg(format!("--every-ms={}", wishes.every_ms));
-        escort
+        let mut uploader = checkpoints::shelf("escort");
+        uploader.args([format!("--pid={}", std::process::id()), format!("--keep={}", wishes.keep)]);
+        uploader.arg(format!("--every-ms={}", wishes.every_ms));
+        uploader
             .args(["--folder", &wishes.folder, "--socket"])
             .arg(std::path::absolute(socket).unwrap_or(socket.into()));
         if !self.successor.is_empty() {
-            escort.arg("--successor").args(&self.successor);
+            uploader.arg("--successor").args(&self.successor);
         }
-        escort.args(url.map(|url| format!("--url={url}")));
-        run(escort.args(lease.map(|time| format!("--lease-ms={}", time.as_millis())))).map(drop)
+        uploader.args(url.map(|url| format!("--url={url}")));
+        run(uploader.args(lease.map(|time| format!("--lease-ms={}", time.as_millis())))).map(drop)
     }
 
     pub fn is_restore(&self) -> bool {

@@ -14,6 +14,7 @@ mod program;
 pub(crate) mod security;
 pub mod sleepers;
 pub mod threads;
+pub mod vm_flags;
 
 use btf::Btf;
 use nix::errno::Errno;

@@ -3,6 +3,7 @@
 pub mod bookmark;
 pub mod elf;
 pub mod fdinfo;
+pub mod mapping;
 pub mod maps;
 pub mod status;
 pub mod timer_list;
@@ -103,7 +104,7 @@ pub fn thread_count(pid: i32) -> usize {
 
 /// The number under which `/proc` shows the resources of a process. This is its PID. If the leader has ended
 /// (pthread_exit(3)), it has no resources any more, and the number is the TID of the first living thread.
-pub fn face(pid: i32) -> i32 {
+pub fn live_tid(pid: i32) -> i32 {
     let has_ended = |tid: i32| {
         let stat = status::Stat::read(tid);
         stat.is_ok_and(|stat| matches!(stat.field(3), Some("Z" | "X")))

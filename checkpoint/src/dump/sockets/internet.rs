@@ -6,7 +6,7 @@
 //! CAP_NET_ADMIN). Repair mode switches SO_REUSEADDR off (do_tcp_setsockopt in net/ipv4/tcp.c), so that option is set
 //! again.
 
-use super::queue::{Meanwhile, Unreadable, messages, without_offset};
+use super::queue::{ChangedOption, Unreadable, messages, without_offset};
 use super::{filter, options};
 use crate::image::sockets::{Listening, Message, Packet, Peer, SocketImage};
 use crate::inspect::sockets::internet::{
@@ -294,10 +294,10 @@ fn datagrams(copy: BorrowedFd<'_>, family: i32) -> Result<Vec<Message>, Unreadab
     }
     let mut told = Vec::new();
     for name in OF_IPV4 {
-        told.push(Meanwhile::set_at(copy, (libc::IPPROTO_IP, name), 1)?);
+        told.push(ChangedOption::set_at(copy, (libc::IPPROTO_IP, name), 1)?);
     }
     for name in OF_IPV6.into_iter().filter(|_| family == libc::AF_INET6) {
-        told.push(Meanwhile::set_at(copy, (libc::IPPROTO_IPV6, name), 1)?);
+        told.push(ChangedOption::set_at(copy, (libc::IPPROTO_IPV6, name), 1)?);
     }
     let _offset = without_offset(copy)?;
     messages(copy, libc::SOCK_DGRAM, 0)?.into_iter().map(datagram).collect()

@@ -16,7 +16,7 @@ use crate::inspect::Rules;
 use crate::inspect::family::Family;
 use crate::inspect::{files, pipes, sockets as inventory};
 use backlog::{Backlog, Waiting};
-use inventory::{Others, Sockets, Why};
+use inventory::{Obstacle, Others, Sockets};
 use linux::fd::{pidfd_getfd, pidfd_open};
 use linux::proc;
 use linux::sock_diag::UnixSocket;
@@ -185,8 +185,8 @@ pub fn read(
         ours.iter().filter(|ino| !refused.contains_key(ino) && !backlog.has(**ino)).collect::<Vec<_>>()
     {
         match sockets.why_not(ino, known[&ino].copy.as_fd(), &ours, true) {
-            Some(Why::Connection(_)) if others != Others::Refuse => drop(ending.insert(ino)),
-            Some(Why::Error) if rules == Rules::Homed => {}
+            Some(Obstacle::Connection(_)) if others != Others::Refuse => drop(ending.insert(ino)),
+            Some(Obstacle::Error) if rules == Rules::Homed => {}
             Some(why) => drop(refused.insert(ino, why.into_text())),
             None => {}
         }

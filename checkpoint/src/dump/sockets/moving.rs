@@ -23,7 +23,7 @@ use std::os::fd::{AsFd, AsRawFd};
 pub enum Passed {
     /// A socket with a descriptor in flight does not go along.
     Refused,
-    /// The descriptors go along. The processes are in a house, so nobody else has their pipes.
+    /// The descriptors go along. The processes are in a sandbox, so nobody else has their pipes.
     Carried,
 }
 
@@ -48,7 +48,7 @@ pub fn read(
     let mut read: Vec<ProcessImage> = images.to_vec();
     images.iter_mut().zip(maps).for_each(|(image, mm)| image.mm = mm);
     // The kernel tells only of the sockets of the caller's network.
-    let network = File::open(format!("/proc/{}/ns/net", proc::face(first))).map_err(failed)?;
+    let network = File::open(format!("/proc/{}/ns/net", proc::live_tid(first))).map_err(failed)?;
     let InFlight { files, copies, backlog, .. } = linux::threads::aside("sockets", || {
         setns(&network, CloneFlags::CLONE_NEWNET).map_err(|errno| failed(errno.into()))?;
         super::read(pids, &mut read, Others::Refuse, Rules::Homed, waiting)

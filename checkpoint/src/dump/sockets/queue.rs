@@ -36,16 +36,16 @@ impl From<Errno> for Unreadable {
 }
 
 /// A changed socket option. Dropping this sets the old value again.
-pub struct Meanwhile<'a> {
+pub struct ChangedOption<'a> {
     socket: BorrowedFd<'a>,
     level: i32,
     name: i32,
     before: i32,
 }
 
-impl<'a> Meanwhile<'a> {
-    fn set(socket: BorrowedFd<'a>, name: i32, value: i32) -> Result<Meanwhile<'a>, Errno> {
-        Meanwhile::set_at(socket, (libc::SOL_SOCKET, name), value)
+impl<'a> ChangedOption<'a> {
+    fn set(socket: BorrowedFd<'a>, name: i32, value: i32) -> Result<ChangedOption<'a>, Errno> {
+        ChangedOption::set_at(socket, (libc::SOL_SOCKET, name), value)
     }
 
     /// Changes an option of any level.
@@ -53,16 +53,16 @@ impl<'a> Meanwhile<'a> {
         socket: BorrowedFd<'a>,
         (level, name): (i32, i32),
         value: i32,
-    ) -> Result<Meanwhile<'a>, Errno> {
+    ) -> Result<ChangedOption<'a>, Errno> {
         let before = socket::number(socket, level, name)?;
         if before != value {
             socket::set_option(socket, level, name, &value.to_ne_bytes())?;
         }
-        Ok(Meanwhile { socket, level, name, before })
+        Ok(ChangedOption { socket, level, name, before })
     }
 }
 
-impl Drop for Meanwhile<'_> {
+impl Drop for ChangedOption<'_> {
     fn drop(&mut self) {
         // The value is written even if it seems unchanged, because peeking has moved the offset.
         let _ = socket::set_option(self.socket, self.level, self.name, &self.before.to_ne_bytes());
@@ -86,7 +86,7 @@ pub fn read(copy: BorrowedFd<'_>, kind: i32) -> Result<Queue, Unreadable> {
         }
         return Ok(queue);
     }
-    let _credentials = Meanwhile::set(copy, libc::SO_PASSCRED, 1)?;
+    let _credentials = ChangedOption::set(copy, libc::SO_PASSCRED, 1)?;
     // The offset is set only if there is more than one message. An earlier offset comes back in any case.
     let _offset = without_offset(copy)?;
     queue.messages = match kind {
@@ -106,7 +106,7 @@ fn stream(copy: BorrowedFd<'_>, length: usize) -> Result<Vec<Peeked>, Unreadable
         return Ok(vec![first]);
     }
     drop(first);
-    let _offset = Meanwhile::set(copy, libc::SO_PEEK_OFF, 0)?;
+    let _offset = ChangedOption::set(copy, libc::SO_PEEK_OFF, 0)?;
     let seek = |at: usize| {
         let at = i32::try_from(at).map_err(|_| Errno::EOVERFLOW)?;
         socket::set_option(copy, libc::SOL_SOCKET, libc::SO_PEEK_OFF, &at.to_ne_bytes())
@@ -140,10 +140,10 @@ fn stream(copy: BorrowedFd<'_>, length: usize) -> Result<Vec<Peeked>, Unreadable
 }
 
 /// Switches the peek offset off as long as the result lives. `None`: it was off.
-pub fn without_offset(copy: BorrowedFd<'_>) -> Result<Option<Meanwhile<'_>>, Errno> {
+pub fn without_offset(copy: BorrowedFd<'_>) -> Result<Option<ChangedOption<'_>>, Errno> {
     // TCP has no such offset before Linux 6.9.
     let before = socket::number(copy, libc::SOL_SOCKET, libc::SO_PEEK_OFF).unwrap_or(-1);
-    (before >= 0).then(|| Meanwhile::set(copy, libc::SO_PEEK_OFF, -1)).transpose()
+    (before >= 0).then(|| ChangedOption::set(copy, libc::SO_PEEK_OFF, -1)).transpose()
 }
 
 /// Reads datagrams, or the records of a connection.
@@ -175,7 +175,7 @@ pub fn messages(copy: BorrowedFd<'_>, kind: i32, length: usize) -> Result<Vec<Pe
             _ => out.push(next),
         }
         if offset.is_none() {
-            offset = Some(Meanwhile::set(copy, libc::SO_PEEK_OFF, total as i32)?);
+            offset = Some(ChangedOption::set(copy, libc::SO_PEEK_OFF, total as i32)?);
         }
     }
 }

@@ -3,31 +3,17 @@
 //! An image carries connections within the tree, and every connected UDP socket, as its peer is an address that can be
 //! connected to again. A copy of the socket (`pidfd_getfd`) describes it, and sock_diag(7) names the other end.
 
-use super::{Why, groups, process};
+pub use super::status::{events, is_loopback, is_of_loopback, state, tcp_state};
+use super::{Obstacle, groups, process};
 use linux::sock_diag::{self, InetSocket};
-use linux::{socket, socket_address as address};
+use linux::socket;
 use nix::errno::Errno;
-use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
+use nix::poll::PollFlags;
 use std::cell::OnceCell;
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
-use std::net::{IpAddr, SocketAddr};
+use std::net::SocketAddr;
 use std::os::fd::{AsFd, BorrowedFd};
-
-/// States of a TCP connection (include/net/tcp_states.h).
-pub mod state {
-    pub const ESTABLISHED: u8 = 1;
-    pub const SYN_SENT: u8 = 2;
-    pub const SYN_RECV: u8 = 3;
-    pub const FIN_WAIT1: u8 = 4;
-    pub const FIN_WAIT2: u8 = 5;
-    pub const TIME_WAIT: u8 = 6;
-    pub const CLOSE: u8 = 7;
-    pub const CLOSE_WAIT: u8 = 8;
-    pub const LAST_ACK: u8 = 9;
-    pub const LISTEN: u8 = 10;
-    pub const CLOSING: u8 = 11;
-}
 
 /// Socket options of linux/tcp.h, linux/udp.h and asm-generic/socket.h.
 const TCP_REPAIR: i32 = 19;
@@ -209,8 +195,8 @@ impl Internet {
     }
 
     /// The reason why a socket cannot be carried together with ours.
-    pub fn why_not(&self, copy: BorrowedFd<'_>, ino: u64, holders: &Holders<'_>) -> Option<Why> {
-        let unfit = |what: String| Some(Why::Unfit(what));
+    pub fn why_not(&self, copy: BorrowedFd<'_>, ino: u64, holders: &Holders<'_>) -> Option<Obstacle> {
+        let unfit = |what: String| Some(Obstacle::Unfit(what));
         if let (Some(ours), Some(its)) = (&self.namespace, namespace_of(copy))
             && *ours != its
         {
@@ -225,23 +211,25 @@ impl Internet {
         let protocol = number(libc::SOL_SOCKET, libc::SO_PROTOCOL);
         match (protocol, number(libc::SOL_SOCKET, libc::SO_TYPE)) {
             (libc::IPPROTO_TCP | libc::IPPROTO_UDP, _) if super::pending_error::of(copy).is_some() => {
-                Some(Why::Error)
+                Some(Obstacle::Error)
             }
             (libc::IPPROTO_TCP, libc::SOCK_STREAM) => self.why_not_tcp(copy, ino, holders),
             // Servers written in Go listen with MPTCP. The socket of a connection accepted from a TCP client is one of
             // TCP.
             (libc::IPPROTO_MPTCP, libc::SOCK_STREAM) => match (tcp_state(copy), self.get(ino)) {
-                (state::LISTEN, Some(socket)) => self.why_not_listening(socket, holders).map(Why::Connection),
+                (state::LISTEN, Some(socket)) => {
+                    self.why_not_listening(socket, holders).map(Obstacle::Connection)
+                }
                 (state::LISTEN | state::CLOSE, _) => None,
                 _ => unfit("with several paths (MPTCP)".into()),
             },
-            (libc::IPPROTO_UDP, libc::SOCK_DGRAM) => self.why_not_udp(copy).map(Why::Unfit),
+            (libc::IPPROTO_UDP, libc::SOCK_DGRAM) => self.why_not_udp(copy).map(Obstacle::Unfit),
             _ => unfit(format!("of the protocol {protocol}")),
         }
     }
 
-    fn why_not_tcp(&self, copy: BorrowedFd<'_>, ino: u64, holders: &Holders<'_>) -> Option<Why> {
-        let unfit = |what: &str| Some(Why::Unfit(what.into()));
+    fn why_not_tcp(&self, copy: BorrowedFd<'_>, ino: u64, holders: &Holders<'_>) -> Option<Obstacle> {
+        let unfit = |what: &str| Some(Obstacle::Unfit(what.into()));
         if socket::option(copy, libc::IPPROTO_TCP, TCP_ULP, 16).is_ok_and(|name| !name.is_empty()) {
             return unfit("which has a protocol of the kernel's on top of it (TLS)");
         }
@@ -264,10 +252,10 @@ impl Internet {
             state::CLOSE => None,
             state::SYN_SENT | state::SYN_RECV => {
                 let to = known.map(|socket| format!(" to {}", socket.remote())).unwrap_or_default();
-                Some(Why::Unfit(format!("which is being connected{to}")))
+                Some(Obstacle::Unfit(format!("which is being connected{to}")))
             }
             state::LISTEN => {
-                known.and_then(|socket| self.why_not_listening(socket, holders)).map(Why::Connection)
+                known.and_then(|socket| self.why_not_listening(socket, holders)).map(Obstacle::Connection)
             }
             // The socket was connected or closed after the look at all sockets.
             _ if known.is_none() && !holders.complete => None,
@@ -294,9 +282,9 @@ impl Internet {
         })
     }
 
-    fn why_not_connected(&self, socket: &InetSocket, holders: &Holders<'_>) -> Option<Why> {
-        let unfit = |what: String| Some(Why::Unfit(what));
-        let with_others = |what: String| Some(Why::Connection(what));
+    fn why_not_connected(&self, socket: &InetSocket, holders: &Holders<'_>) -> Option<Obstacle> {
+        let unfit = |what: String| Some(Obstacle::Unfit(what));
+        let with_others = |what: String| Some(Obstacle::Connection(what));
         let (local, remote) = (socket.local(), socket.remote());
         if local == remote {
             return unfit("which is connected to itself".into());
@@ -353,17 +341,6 @@ impl Internet {
     }
 }
 
-/// Whether an address is one of the loopback device, or none.
-pub fn is_loopback(ip: IpAddr) -> bool {
-    let ip = ip.to_canonical();
-    ip.is_loopback() || ip.is_unspecified()
-}
-
-/// Whether a socket's own or its peer's address (`struct sockaddr`) is one of the loopback device, or none.
-pub fn is_of_loopback(name: &[u8]) -> bool {
-    address::read(name).is_none_or(|address| is_loopback(address.ip()))
-}
-
 /// Whether a socket of this network namespace that is none of `ours` can be reached at an address of the loopback device.
 pub fn serves(kind: i32, at: SocketAddr, ours: &BTreeSet<u64>) -> Result<bool, Errno> {
     let protocol = if kind == libc::SOCK_STREAM { libc::IPPROTO_TCP } else { libc::IPPROTO_UDP };
@@ -386,26 +363,11 @@ pub(crate) fn can_receive(state: u8) -> bool {
     matches!(state, state::ESTABLISHED | state::FIN_WAIT1 | state::FIN_WAIT2)
 }
 
-/// `tcpi_state`, the first byte of `TCP_INFO`.
-pub fn tcp_state(copy: BorrowedFd<'_>) -> u8 {
-    let info = socket::option(copy, libc::IPPROTO_TCP, libc::TCP_INFO, 8).unwrap_or_default();
-    info.first().copied().unwrap_or(state::CLOSE)
-}
-
 /// Milliseconds since a client connected, if it has sent nothing since (`tcpi_last_data_sent`).
 pub fn connected_for(copy: BorrowedFd<'_>) -> u32 {
     const AT: usize = 44;
     let info = socket::option(copy, libc::IPPROTO_TCP, libc::TCP_INFO, AT + 4).unwrap_or_default();
     info.get(AT..AT + 4).map_or(0, |word| u32::from_ne_bytes(word.try_into().expect("four")))
-}
-
-/// Events that poll(2) reports for a socket.
-pub fn events(copy: BorrowedFd<'_>) -> PollFlags {
-    let mut asked = [PollFd::new(copy, PollFlags::POLLIN | PollFlags::POLLPRI)];
-    match poll(&mut asked, PollTimeout::ZERO) {
-        Ok(_) => asked[0].revents().unwrap_or(PollFlags::empty()),
-        Err(_) => PollFlags::empty(),
-    }
 }
 
 fn namespace_of(copy: BorrowedFd<'_>) -> Option<Vec<u8>> {

@@ -10,16 +10,16 @@ mod groups;
 pub mod internet;
 pub mod pending_error;
 pub mod reuse;
+mod status;
 pub mod staying;
 
+use super::processes::family::Family;
 use super::{Blocker, Rules};
 use crate::image::{FileKind, FilesImage};
-use crate::inspect::family::Family;
 use internet::{Holders, Internet};
 use linux::fd::{pidfd_getfd, pidfd_open};
-use linux::proc;
 use linux::sock_diag::{self, InetSocket, UnixSocket};
-use linux::{socket, socket_address as address};
+use linux::{proc, socket, socket_address as address};
 use nix::errno::Errno;
 use std::cell::OnceCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -52,7 +52,7 @@ pub enum Others {
 
 /// The reason why a socket cannot be carried.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Why {
+pub enum Obstacle {
     /// The socket itself cannot be carried.
     Unfit(String),
     /// The socket is connected with others by TCP ([`Others`]).
@@ -61,12 +61,12 @@ pub enum Why {
     Error,
 }
 
-impl Why {
+impl Obstacle {
     /// The reason in words, to follow the description of the socket.
     pub fn into_text(self) -> String {
         match self {
-            Why::Unfit(text) | Why::Connection(text) => text,
-            Why::Error => "which has an error to tell".into(),
+            Obstacle::Unfit(text) | Obstacle::Connection(text) => text,
+            Obstacle::Error => "which has an error to tell".into(),
         }
     }
 }
@@ -147,20 +147,20 @@ impl Sockets {
         copy: BorrowedFd<'_>,
         ours: &BTreeSet<u64>,
         complete: bool,
-    ) -> Option<Why> {
+    ) -> Option<Obstacle> {
         if let Some(&pid) = self.outside.get(&ino) {
-            return Some(Why::Unfit(format!("which {} has too", process(pid))));
+            return Some(Obstacle::Unfit(format!("which {} has too", process(pid))));
         }
         if is_internet(copy) {
             let holders = Holders { ours, outside: &self.outside, complete };
             return match self.internet() {
                 Ok(internet) => internet.why_not(copy, ino, &holders),
                 Err(errno) => {
-                    Some(Why::Unfit(format!("which cannot be looked at (NETLINK_SOCK_DIAG): {errno}")))
+                    Some(Obstacle::Unfit(format!("which cannot be looked at (NETLINK_SOCK_DIAG): {errno}")))
                 }
             };
         }
-        self.why_not_unix(ino, ours, complete).map(Why::Unfit)
+        self.why_not_unix(ino, ours, complete).map(Obstacle::Unfit)
     }
 
     fn why_not_unix(&self, ino: u64, ours: &BTreeSet<u64>, complete: bool) -> Option<String> {
@@ -271,7 +271,7 @@ fn holders_outside(family: &[i32]) -> BTreeMap<u64, i32> {
     let inside: BTreeSet<i32> = family.iter().copied().collect();
     let outside = proc::pids()
         .into_iter()
-        .filter(|&pid| !inside.contains(&pid) && !crate::inspect::family::is_ours(pid));
+        .filter(|&pid| !inside.contains(&pid) && !super::processes::family::is_ours(pid));
     outside.flat_map(|pid| held_by(pid).map(move |ino| (ino, pid))).collect()
 }
 
@@ -344,10 +344,10 @@ pub fn blockers(tables: &[(i32, &FilesImage)], family: &Family, rules: Rules) ->
             Ok(copy) => sockets.why_not(ino, copy.as_fd(), &ours, false),
             // The descriptor, or its process, is gone.
             Err(Errno::EBADF | Errno::ESRCH) => None,
-            Err(errno) => Some(Why::Unfit(format!("which cannot be looked at: {errno}"))),
+            Err(errno) => Some(Obstacle::Unfit(format!("which cannot be looked at: {errno}"))),
         };
         out.extend(why.map(|why| {
-            let kind = if matches!(why, Why::Connection(_)) { CONNECTION } else { "fd" };
+            let kind = if matches!(why, Obstacle::Connection(_)) { CONNECTION } else { "fd" };
             (pid, Blocker { kind, what: format!("fd {fd}: {what}, {}", why.into_text()) })
         }));
     }

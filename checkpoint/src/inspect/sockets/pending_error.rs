@@ -1,6 +1,6 @@
 //! Finds out which error a socket of the loopback device has yet to report. `SO_ERROR` would take the error away.
 
-use super::internet::{events, is_of_loopback, state, tcp_state};
+use super::status::{events, is_of_loopback, state, tcp_state};
 use linux::socket;
 use linux::socket_message::peek;
 use nix::errno::Errno;

@@ -6,7 +6,7 @@
 use super::internet::{Internet, OtherEnd, is_loopback, serves};
 use super::{Sockets, held_by, holders_outside, is_connected, is_datagram};
 use crate::image::FilesImage;
-use crate::inspect::family::Family;
+use crate::inspect::processes::family::Family;
 use linux::fd::copy_of;
 use linux::sock_diag::UnixSocket;
 use linux::{socket, socket_address as address};
@@ -46,7 +46,7 @@ pub struct Staying {
 }
 
 /// A socket of TCP or UDP, with its own address and that of its peer.
-struct Ends {
+struct Endpoints {
     socket: Staying,
     kind: i32,
     local: SocketAddr,
@@ -54,14 +54,14 @@ struct Ends {
     listens: bool,
 }
 
-impl Ends {
+impl Endpoints {
     /// `None`: the socket could not be used from away.
-    fn of(ino: u64, pid: i32, fd: i32) -> Option<Ends> {
+    fn of(ino: u64, pid: i32, fd: i32) -> Option<Endpoints> {
         let copy = copy_of(pid, fd).ok()?;
         let number = |name| socket::number(copy.as_fd(), libc::SOL_SOCKET, name).ok();
         let kind = number(libc::SO_TYPE)?;
         let is_usual = is_usual_tcp(copy.as_fd()) || number(libc::SO_PROTOCOL) == Some(libc::IPPROTO_UDP);
-        Some(Ends {
+        Some(Endpoints {
             socket: Staying { ino, pid, fd, is_of_job: false },
             kind: Some(kind).filter(|_| is_usual && kind != libc::SOCK_RAW)?,
             local: address::read(&socket::name(copy.as_fd()).ok()?)?,
@@ -70,7 +70,7 @@ impl Ends {
         })
     }
 
-    /// Whether the socket has an address that no house has. A listener does not count: its job would come home for each client.
+    /// Whether the socket has an address that no sandbox has. A listener does not count: its job would come home for each client.
     fn is_beyond_loopback(&self) -> bool {
         !self.listens && [Some(self.local), self.remote].into_iter().flatten().any(|at| !is_loopback(at.ip()))
     }
@@ -81,7 +81,9 @@ impl Ends {
 pub fn of_internet(tables: &[(i32, &FilesImage)], relatives: &[i32], with_senders: bool) -> Vec<Staying> {
     let mut ours = Vec::new();
     for &(pid, files) in tables {
-        ours.extend(super::of_table(files).into_iter().filter_map(|(ino, fd, _)| Ends::of(ino, pid, fd)));
+        ours.extend(
+            super::of_table(files).into_iter().filter_map(|(ino, fd, _)| Endpoints::of(ino, pid, fd)),
+        );
     }
     let is_apart = |relative: &&i32| !ours.is_empty() && tables.iter().all(|(pid, _)| pid != *relative);
     let theirs = held_by_all(&mut relatives.iter().filter(is_apart).copied());
@@ -90,16 +92,16 @@ pub fn of_internet(tables: &[(i32, &FilesImage)], relatives: &[i32], with_sender
         places.insert((one.kind, one.local, one.remote), place);
     }
     let other_end =
-        |own: &Ends| places.get(&(own.kind, own.remote?, Some(own.local))).map(|&place| &ours[place]);
+        |own: &Endpoints| places.get(&(own.kind, own.remote?, Some(own.local))).map(|&place| &ours[place]);
     // The look at all sockets takes milliseconds, also in a freeze.
     let all = LazyCell::new(|| Internet::look().ok());
     // A running process may have accepted a connection since its table was read.
     let held = LazyCell::new(|| held_by_all(&mut tables.iter().map(|(pid, _)| *pid)));
     // `None`: the socket goes along. Otherwise, whether it leads to a relative.
-    let stays = |own: &Ends| {
-        let is_shared = |one: &Ends| theirs.contains(&one.socket.ino);
+    let stays = |own: &Endpoints| {
+        let is_shared = |one: &Endpoints| theirs.contains(&one.socket.ino);
         if own.kind == libc::SOCK_DGRAM {
-            let is_peer = |other: &Ends| {
+            let is_peer = |other: &Endpoints| {
                 other.kind == own.kind && other.remote.is_some_and(|to| to.port() == own.local.port())
             };
             let leads_out = || match own.remote {

@@ -29,12 +29,12 @@ const PATIENCE: Duration = Duration::from_millis(20);
 /// Number of threads that are checked for whether they can stop, number of checks, and time between two checks.
 const ASKED: usize = 64;
 const TIMES: u32 = 50;
-const APART: Duration = Duration::from_millis(2);
+const HAS_OWN_TABLE: Duration = Duration::from_millis(2);
 /// A range of this length without any page is reserved address space, which the process is not about to use, bytes.
 const RESERVED: u64 = 16 << 30;
 
 /// The page table of a process, as it was when the process was last stopped.
-pub struct Noted {
+pub struct PageTableSnapshot {
     pid: i32,
     marks: SoftDirty,
     /// All pages, in rising order.
@@ -50,17 +50,17 @@ pub struct Noted {
     is_cleared: bool,
 }
 
-impl Noted {
+impl PageTableSnapshot {
     /// Whether this kernel has the marks, and needs them.
     pub fn is_possible() -> bool {
         kernel::version() < WITH_GUARDS && soft_dirty::is_there()
     }
 
     /// Begins with a process, without looking at it.
-    pub fn of(pid: i32) -> Noted {
-        let marks = SoftDirty::of(proc::face(pid));
+    pub fn of(pid: i32) -> PageTableSnapshot {
+        let marks = SoftDirty::of(proc::live_tid(pid));
         let (seen, unknown, zeros) = (Vec::new(), Vec::new(), PageSet::default());
-        Noted { pid, marks, seen, zeros, unknown, has_cleared: false, is_cleared: false }
+        PageTableSnapshot { pid, marks, seen, zeros, unknown, has_cleared: false, is_cleared: false }
     }
 
     /// Looks at a running process, and clears its marks. Returns the text of `maps` of that moment.
@@ -218,7 +218,7 @@ impl Noted {
 
 /// Stops a process for a moment. Returns `None` if one of its threads waits for something that takes long.
 fn stop(pid: i32) -> Result<Option<Tracee>, LiveError> {
-    let tids = proc::tids(proc::face(pid)).map_err(LiveError::proc("threads", pid))?;
+    let tids = proc::tids(proc::live_tid(pid)).map_err(LiveError::proc("threads", pid))?;
     let waits = |&tid: &i32| Stat::read(tid).is_ok_and(|stat| stat.field(3) == Some("D"));
     let can_stop = || !tids.iter().take(ASKED).any(waits);
     let mut times = 0;
@@ -227,7 +227,7 @@ fn stop(pid: i32) -> Result<Option<Tracee>, LiveError> {
         if times == TIMES {
             return Ok(None);
         }
-        std::thread::sleep(APART);
+        std::thread::sleep(HAS_OWN_TABLE);
     }
     match Tracee::freeze_within(pid, PATIENCE, &mut |_| {}) {
         Ok(tracee) => Ok(Some(tracee)),
@@ -242,9 +242,9 @@ fn stop(pid: i32) -> Result<Option<Tracee>, LiveError> {
 /// Whether the parent or a child uses the same memory (vfork(2), clone(2) with CLONE_VM). Such a process is not stopped
 /// with this one.
 fn shares_memory(pid: i32) -> bool {
-    let parent = Stat::read(proc::face(pid)).ok().and_then(|stat| stat.number(4)).unwrap_or(0) as i32;
+    let parent = Stat::read(proc::live_tid(pid)).ok().and_then(|stat| stat.number(4)).unwrap_or(0) as i32;
     let others = tree::children(pid).into_iter().chain((parent > 0).then_some(parent));
-    others.into_iter().any(|other| kcmp::shared(proc::face(pid), other, kcmp::Shared::Memory) == Ok(true))
+    others.into_iter().any(|other| kcmp::shared(proc::live_tid(pid), other, kcmp::Shared::Memory) == Ok(true))
 }
 
 #[cfg(test)]
@@ -252,13 +252,13 @@ mod tests {
     use super::*;
     use linux::pagemap_scan::{IS_PRESENT, IS_SWAPPED};
 
-    fn noted(seen: &[(u64, u64, u64)]) -> Noted {
+    fn noted(seen: &[(u64, u64, u64)]) -> PageTableSnapshot {
         let region = |&(start, end, categories): &(u64, u64, u64)| Region {
             start: start << 12,
             end: end << 12,
             categories,
         };
-        Noted { seen: seen.iter().map(region).collect(), ..Noted::of(1) }
+        PageTableSnapshot { seen: seen.iter().map(region).collect(), ..PageTableSnapshot::of(1) }
     }
 
     fn ranges(found: &[Region]) -> Vec<(u64, u64)> {
@@ -288,7 +288,8 @@ mod tests {
 
     #[test]
     fn pages_of_zeros_are_told_once() {
-        let written = |noted: &Noted| ranges(&noted.written(part(0, 20, false)).expect("ordinary pages").0);
+        let written =
+            |noted: &PageTableSnapshot| ranges(&noted.written(part(0, 20, false)).expect("ordinary pages").0);
         let mut first = noted(&[(1, 5, IS_PRESENT | IS_PFNZERO), (5, 6, IS_PRESENT)]);
         first.tell_zeros();
         assert_eq!(written(&first), [(1, 5)]);

@@ -5,7 +5,7 @@ use super::{Look, MAX_UNSETTLED, PAGE, Round, TOP, WINDOW, Watch};
 use crate::image::{Backing, Vma};
 use crate::live::Contents;
 use crate::live::common_pages::Parent;
-use crate::live::deferred_pages::{Later, is_readable};
+use crate::live::deferred_pages::{DeferredPages, is_readable};
 use crate::live::mapping_kind::{Kind, Untracked, can_come_late};
 use crate::live::reader::Page;
 use crate::live::{Change, LiveError, in_flight};
@@ -40,7 +40,7 @@ pub struct Pass<'a, F> {
     /// Takes the dirty pages that are armed, if a device may still fill them.
     pub aio_pages: Option<&'a mut Ranges>,
     /// Pages that post-copy sends later.
-    pub later: Option<&'a mut Later>,
+    pub later: Option<&'a mut DeferredPages>,
     /// The parent whose pages are not given again.
     pub parent: Option<Parent>,
     /// Pages that are armed, and not read yet.
@@ -96,7 +96,6 @@ impl<E: From<LiveError>, F: FnMut(Change<'_>) -> Result<(), E>> Pass<'_, F> {
     }
 
     fn gone(&mut self, addr: u64, end: u64) -> Result<(), E> {
-        self.round.gone_ranges += 1;
         self.digests.forget(addr, end);
         (self.each)(Change::Gone { addr, len: end - addr })
     }

@@ -87,7 +87,7 @@ impl Tracker {
             if !only_looks {
                 // A process gets a page into its page table when it reads it.
                 for (from, to) in self.missing(start, end)? {
-                    process_vm::fault_in(proc::face(self.pid), from, to - from);
+                    process_vm::fault_in(proc::live_tid(self.pid), from, to - from);
                 }
             }
             self.written(start, end, only_looks, &mut found)?;

@@ -1,8 +1,8 @@
 //! The two sources from which a tracker learns which pages a process has written.
 
-use super::noted::Noted;
+use super::noted::PageTableSnapshot;
 use crate::live::LiveError;
-use crate::live::attach::{Stray, attach};
+use crate::live::attach::{InheritedFd, attach};
 use crate::live::identity;
 use linux::pagemap_scan::{Part, Region, Scanner};
 use linux::proc;
@@ -22,14 +22,14 @@ pub enum Table {
         scanner: Scanner,
     },
     /// Kernels before 6.7: the process is stopped for a moment at the beginning of each round.
-    Noted(Noted),
+    PageTableSnapshot(PageTableSnapshot),
 }
 
 impl Table {
     /// Begins to follow a process.
-    pub fn follow(pid: i32) -> Result<(Table, Option<Stray>), LiveError> {
-        if !userfaultfd::can_track() && Noted::is_possible() {
-            return Ok((Table::Noted(Noted::of(pid)), None));
+    pub fn follow(pid: i32) -> Result<(Table, Option<InheritedFd>), LiveError> {
+        if !userfaultfd::can_track() && PageTableSnapshot::is_possible() {
+            return Ok((Table::PageTableSnapshot(PageTableSnapshot::of(pid)), None));
         }
         let (tracking, stray) = attach(pid)?;
         let stray = stray.and_then(|stray| stray.sweep(pid, &tracking));
@@ -40,7 +40,7 @@ impl Table {
     pub fn follow_frozen(&mut self, pid: i32) -> Result<(), LiveError> {
         match self {
             Table::Armed { scanner, .. } => *scanner = open_scanner(pid)?,
-            Table::Noted(noted) => *noted = Noted::of(pid),
+            Table::PageTableSnapshot(noted) => *noted = PageTableSnapshot::of(pid),
         }
         Ok(())
     }
@@ -49,7 +49,7 @@ impl Table {
     pub fn begin_round(&mut self, pid: i32) -> Result<Vec<u8>, LiveError> {
         match self {
             Table::Armed { .. } => identity::read(pid, "maps"),
-            Table::Noted(noted) => noted.begin_round(),
+            Table::PageTableSnapshot(noted) => noted.begin_round(),
         }
     }
 
@@ -57,7 +57,7 @@ impl Table {
     pub fn begin_last(&mut self, maps: &[u8]) -> Result<(), LiveError> {
         match self {
             Table::Armed { .. } => Ok(()),
-            Table::Noted(noted) => noted.look(maps),
+            Table::PageTableSnapshot(noted) => noted.look(maps),
         }
     }
 
@@ -65,7 +65,7 @@ impl Table {
     pub fn register(&self, start: u64, end: u64) -> Result<(), Errno> {
         match self {
             Table::Armed { tracking, .. } => tracking.register(start, end),
-            Table::Noted(_) => Ok(()),
+            Table::PageTableSnapshot(_) => Ok(()),
         }
     }
 
@@ -73,7 +73,7 @@ impl Table {
     pub fn rearm(&mut self, part: Part) -> Found {
         match self {
             Table::Armed { scanner, .. } => owned(scanner.rearm(part)),
-            Table::Noted(noted) => noted.written(part),
+            Table::PageTableSnapshot(noted) => noted.written(part),
         }
     }
 
@@ -81,7 +81,7 @@ impl Table {
     pub fn arm_all(&mut self, part: Part) -> Found {
         match self {
             Table::Armed { scanner, .. } => owned(scanner.arm_all(part)),
-            Table::Noted(noted) => noted.present(part),
+            Table::PageTableSnapshot(noted) => noted.present(part),
         }
     }
 
@@ -89,7 +89,7 @@ impl Table {
     pub fn written(&mut self, part: Part) -> Found {
         match self {
             Table::Armed { scanner, .. } => owned(scanner.written(part)),
-            Table::Noted(noted) => noted.written(part),
+            Table::PageTableSnapshot(noted) => noted.written(part),
         }
     }
 
@@ -97,7 +97,7 @@ impl Table {
     pub fn dirty(&mut self, part: Part) -> Found {
         match self {
             Table::Armed { scanner, .. } => owned(scanner.written(part)),
-            Table::Noted(noted) => noted.dirty(part),
+            Table::PageTableSnapshot(noted) => noted.dirty(part),
         }
     }
 
@@ -105,7 +105,7 @@ impl Table {
     pub fn written_again(&mut self, part: Part) -> Found {
         match self {
             Table::Armed { scanner, .. } => owned(scanner.written(part)),
-            Table::Noted(noted) => noted.written_again(part),
+            Table::PageTableSnapshot(noted) => noted.written_again(part),
         }
     }
 
@@ -113,7 +113,7 @@ impl Table {
     pub fn present(&mut self, part: Part) -> Found {
         match self {
             Table::Armed { scanner, .. } => owned(scanner.present(part)),
-            Table::Noted(noted) => noted.present(part),
+            Table::PageTableSnapshot(noted) => noted.present(part),
         }
     }
 
@@ -121,7 +121,7 @@ impl Table {
     pub fn first(&mut self, start: u64, end: u64) -> Result<Option<u64>, Errno> {
         match self {
             Table::Armed { scanner, .. } => scanner.first(start, end),
-            Table::Noted(noted) => Ok(noted.first(start, end)),
+            Table::PageTableSnapshot(noted) => Ok(noted.first(start, end)),
         }
     }
 
@@ -129,7 +129,7 @@ impl Table {
     pub fn absent(&mut self, start: u64, end: u64) -> Result<Vec<Region>, Errno> {
         match self {
             Table::Armed { scanner, .. } => scanner.absent(start, end),
-            Table::Noted(noted) => Ok(noted.absent(start, end)),
+            Table::PageTableSnapshot(noted) => Ok(noted.absent(start, end)),
         }
     }
 
@@ -137,7 +137,7 @@ impl Table {
     pub fn written_or_absent(&mut self, start: u64, end: u64) -> Result<Vec<Region>, Errno> {
         match self {
             Table::Armed { scanner, .. } => scanner.written_or_absent(start, end),
-            Table::Noted(noted) => {
+            Table::PageTableSnapshot(noted) => {
                 let (mut found, _) = noted.written(Part { start, end, own: false })?;
                 found.extend(noted.absent(start, end));
                 Ok(found)
@@ -151,5 +151,5 @@ fn owned(found: Result<(&[Region], u64), Errno>) -> Found {
 }
 
 pub fn open_scanner(pid: i32) -> Result<Scanner, LiveError> {
-    Scanner::open(proc::face(pid)).map_err(LiveError::proc("pagemap", pid))
+    Scanner::open(proc::live_tid(pid)).map_err(LiveError::proc("pagemap", pid))
 }

@@ -115,7 +115,7 @@ fn hot_pages_that_are_not_carried_are_not_read() {
     tracker.round(nothing).expect("a round");
     let vmas = proc::maps::parse(&proc::read(sleeper.pid(), "maps").expect("mappings"));
     let clocks = vmas.iter().find(|vma| vma.backing == Backing::Vvar).expect("[vvar]").start;
-    let mut later = Later::default();
+    let mut later = DeferredPages::default();
     later.keep(vec![clocks]);
     // The page is there once the process has read it.
     let args = [clocks, 0, 0, 0, 0, 0];
@@ -277,7 +277,7 @@ fn zeros_do_not_stay_where_a_page_is_left_behind_again() {
     let Some(sleeper) = Sleeper::start() else { return };
     let at = sleeper.map(0, 1);
     let mut tracker = Tracker::start(sleeper.pid()).expect("tracks");
-    let mut later = Later::default();
+    let mut later = DeferredPages::default();
     let mut told = |tracker: &mut Tracker| {
         let mut told = "nothing";
         let round = tracker.round_but(Some(&mut later), |change| {

@@ -1,12 +1,12 @@
 //! Tells which mappings of a process are made ahead, and makes them in a task.
 
-use super::super::mappings;
-use super::super::pkeys::Keys;
 use super::super::{FileSource, RestoreError};
 use super::PAGE;
 use crate::image::inherited::{Kept, kept, piece};
 use crate::image::{Backing, MmImage, Vma, VmaFlags};
 use crate::live::mapping_kind::{Kind, kind};
+use crate::restore::memory::mappings;
+use crate::restore::memory::pkeys::Keys;
 use crate::tracee::{Call, Tracee, TraceeError};
 use linux::process_vm;
 use std::borrow::Cow;

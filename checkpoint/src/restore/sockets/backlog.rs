@@ -5,7 +5,7 @@ use super::moving::MovingSockets;
 use super::{failed, options, queues};
 use crate::image::sockets::{Ids, SocketImage, Unaccepted};
 use crate::restore::RestoreError;
-use linux::in_person::Person;
+use linux::as_user::UserIds;
 use linux::rights::Rights;
 use linux::{socket, socket_address as address};
 use nix::errno::Errno;
@@ -122,6 +122,6 @@ fn connect_unix(client: BorrowedFd<'_>, (listener, image): Made<'_>, ids: Option
 fn act_as(ids: Option<Ids>, work: &(dyn Fn() -> Result<(), Errno> + Sync)) -> Result<(), Errno> {
     const DAC_OVERRIDE: u64 = 1 << 1;
     let Some(Ids { uid, gid, .. }) = ids else { return work() };
-    let rights = Rights { person: Person { uid, gid }, groups: vec![gid], capabilities: DAC_OVERRIDE };
+    let rights = Rights { person: UserIds { uid, gid }, groups: vec![gid], capabilities: DAC_OVERRIDE };
     rights.act(work).map_err(|error| Errno::from_raw(error.raw_os_error().unwrap_or(libc::EPERM)))?
 }

@@ -12,16 +12,16 @@ mod options;
 mod queues;
 mod unix;
 
-use super::traces::Traces;
+use super::cleanup::Cleanup;
 use super::{RestoreError, shell};
 use crate::holder::Held;
 use crate::image::sockets::{Ids, MAX_SOCKETS, Peer, SocketImage};
 use crate::image::{ConnectionsSupplement, FileKind, FilesImage, ProcessImage};
 pub use internet::socket_of;
-use linux::act_as::{As, act_many};
-use linux::in_person::Person;
+use linux::act_as::{Impersonation, act_many};
+use linux::as_user::UserIds;
 use linux::socket_address as address;
-use moving::{Reserved, Site};
+
 use nix::errno::Errno;
 use std::cell::{Cell, OnceCell};
 use std::collections::BTreeMap;
@@ -44,7 +44,7 @@ pub struct Sockets<'a> {
     owners: BTreeMap<u64, Ids>,
     hidden: OnceCell<HiddenRoot>,
     /// Names of sockets that were not there before.
-    names: Traces,
+    names: Cleanup,
     /// TCP sockets that were kept open.
     held: Option<Held>,
     /// The node to which the processes move; `None`: an image is restored. Processes that move live, so nobody can act
@@ -80,7 +80,7 @@ impl<'a> Sockets<'a> {
             }
         }
         let (made, files, gone) = (BTreeMap::new(), BTreeMap::new(), BTreeMap::new());
-        let (hidden, names) = (OnceCell::new(), Traces::default());
+        let (hidden, names) = (OnceCell::new(), Cleanup::default());
         let held = match root.supplement.holder.as_slice() {
             [] => None,
             key => Held::ask(key).map_err(|errno| RestoreError::file("asking for its connections", errno))?,
@@ -116,7 +116,7 @@ impl<'a> Sockets<'a> {
 
     /// Fills the queues and sets what is left. `in_flight`: descriptor numbers of the files that messages carry. Gives
     /// the names that were made, and the holder that is to be told when the processes run.
-    pub fn finish(mut self, in_flight: &[Option<i32>]) -> Result<(Traces, Option<Held>), RestoreError> {
+    pub fn finish(mut self, in_flight: &[Option<i32>]) -> Result<(Cleanup, Option<Held>), RestoreError> {
         queues::fill(&mut self, in_flight)?;
         for (place, image) in self.images.iter().enumerate() {
             let Some(made) = self.made.get(&place) else { continue };
@@ -227,11 +227,11 @@ impl<'a> Sockets<'a> {
         }
         let groups = [ids.gid];
         if self.site.is_some() {
-            let done = Person { uid: ids.uid, gid: ids.gid }.act(&work);
+            let done = UserIds { uid: ids.uid, gid: ids.gid }.act(&work);
             let done = done.map_err(|source| RestoreError::File { what: what.into(), source })?;
             return done.map_err(|errno| failed(image, what, errno));
         }
-        let who = As { pid: Some(ids.pid), ids: Some((ids.uid, ids.gid, &groups)) };
+        let who = Impersonation { pid: Some(ids.pid), ids: Some((ids.uid, ids.gid, &groups)) };
         match shell::act_under(ids.pid, || act_many(&who, &work)) {
             Err(Errno::EEXIST) => Err(shell::taken(ids.pid)),
             other => other.map_err(|errno| failed(image, what, errno)),
@@ -256,4 +256,19 @@ fn label(name: &[u8]) -> String {
         (None, name) if name.is_empty() => String::new(),
         (None, name) => format!(" named {name}"),
     }
+}
+
+/// Sockets that have held the addresses of a job while it was away.
+pub trait Reserved {
+    /// The socket that has the address of this one, if there is one.
+    fn take(&self, image: &SocketImage) -> Option<OwnedFd>;
+}
+
+/// The node on which sockets are made, with the source of those whose addresses are taken already.
+#[derive(Clone, Copy)]
+pub enum Site<'a> {
+    /// Home, where sockets have held the addresses. Clients of other programs may wait at them.
+    Home(&'a dyn Reserved),
+    /// A host, where Unix sockets are bound to their files at home.
+    Host(&'a dyn Reserved),
 }

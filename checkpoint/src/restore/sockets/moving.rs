@@ -1,29 +1,13 @@
 //! Makes the sockets that go along with processes between nodes.
 
-use super::{Sockets, internet, unix};
-use crate::image::sockets::SocketImage;
+use super::{Site, Sockets, internet, unix};
 use crate::image::{ConnectionsSupplement, FilesImage, OpenFile};
 use crate::restore::RestoreError;
-use crate::restore::traces::Traces;
+use crate::restore::cleanup::Cleanup;
 use nix::fcntl::{FcntlArg, OFlag, fcntl};
 use std::cell::OnceCell;
 use std::collections::BTreeMap;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
-
-/// Sockets that have held the addresses of a job while it was away.
-pub trait Reserved {
-    /// The socket that has the address of this one, if there is one.
-    fn take(&self, image: &SocketImage) -> Option<OwnedFd>;
-}
-
-/// The node on which sockets are made, with the source of those whose addresses are taken already.
-#[derive(Clone, Copy)]
-pub enum Site<'a> {
-    /// Home, where sockets have held the addresses. Clients of other programs may wait at them.
-    Home(&'a dyn Reserved),
-    /// A host, where Unix sockets are bound to their files at home.
-    Host(&'a dyn Reserved),
-}
 
 /// The sockets of an image, filled with what was in them, by their inode numbers.
 #[derive(Default)]
@@ -50,7 +34,7 @@ impl MovingSockets {
             gone: BTreeMap::new(),
             owners: BTreeMap::new(),
             hidden: OnceCell::new(),
-            names: Traces::default(),
+            names: Cleanup::default(),
             held: None,
             site: Some(site),
         };

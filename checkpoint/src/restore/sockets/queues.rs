@@ -5,7 +5,7 @@ use super::{Sockets, failed, options};
 use crate::image::sockets::{Ids, Message, Peer, SocketImage};
 use crate::restore::RestoreError;
 use crate::restore::shell::{act_under, taken};
-use linux::act_as::{As, act};
+use linux::act_as::{Impersonation, act};
 use linux::socket;
 use linux::socket_message::send;
 use nix::errno::Errno;
@@ -114,7 +114,9 @@ pub fn send_one(
     };
     let done = match message.ids.filter(|_| !is_move) {
         // A process with that PID must be there (unix(7), SCM_CREDENTIALS).
-        Some(ids) => match act_under(ids.pid, || act(&As { pid: Some(ids.pid), ..As::default() }, all)) {
+        Some(ids) => match act_under(ids.pid, || {
+            act(&Impersonation { pid: Some(ids.pid), ..Impersonation::default() }, all)
+        }) {
             Err(Errno::EEXIST) => return Err(taken(ids.pid)),
             other => other,
         },

@@ -1,11 +1,10 @@
 //! Makes Unix sockets: pairs, names, listeners, connections (unix(7)).
 
-use super::moving::Site;
-use super::{HiddenRoot, Sockets, failed, label};
+use super::{HiddenRoot, Site, Sockets, failed, label};
 use crate::image::sockets::{Ids, Peer, SocketImage};
 use crate::restore::RestoreError;
-use crate::restore::traces::Trace;
-use linux::act_as::{As, MOST, act};
+use crate::restore::cleanup::Created;
+use linux::act_as::{Impersonation, MOST, act};
 use linux::fd::own;
 use linux::{sock_diag, socket, socket_address as address};
 use nix::errno::Errno;
@@ -36,13 +35,13 @@ pub fn connect_all(sockets: &mut Sockets<'_>) -> Result<(), RestoreError> {
     for (place, image) in all() {
         if !paired.contains(&place) {
             match how(sockets, image, &listeners) {
-                How::Pair(other) => {
+                Method::Pair(other) => {
                     paired.extend(other);
                     pairs.entry((image.peer_ids, image.kind)).or_default().push((place, other));
                 }
-                How::Alone => alone(sockets, place)?,
+                Method::Alone => alone(sockets, place)?,
                 // These are made when the sockets that they need are there.
-                How::Accepted(_) | How::AcceptedOfGone => {}
+                Method::Accepted(_) | Method::AcceptedOfGone => {}
             }
         }
     }
@@ -51,13 +50,13 @@ pub fn connect_all(sockets: &mut Sockets<'_>) -> Result<(), RestoreError> {
     }
     for (place, image) in all() {
         match how(sockets, image, &listeners) {
-            How::Accepted(client) if !sockets.made.contains_key(&place) => {
+            Method::Accepted(client) if !sockets.made.contains_key(&place) => {
                 let client_image = &images[client];
                 let made = duplicate(sockets, client)?;
                 let server = connect(sockets, made.as_fd(), client_image, image)?;
                 sockets.made.insert(place, server);
             }
-            How::AcceptedOfGone => {
+            Method::AcceptedOfGone => {
                 let client = new_one(image)?;
                 // The client's end shows the ids of the process that listened. They are lost with it.
                 let by_us = SocketImage { peer_ids: None, ..image.clone() };
@@ -65,7 +64,7 @@ pub fn connect_all(sockets: &mut Sockets<'_>) -> Result<(), RestoreError> {
                 sockets.made.insert(place, server);
                 sockets.gone.insert(place, client);
             }
-            How::Alone if image.kind != libc::SOCK_DGRAM => of_gone(sockets, place)?,
+            Method::Alone if image.kind != libc::SOCK_DGRAM => of_gone(sockets, place)?,
             _ => {}
         }
     }
@@ -73,7 +72,7 @@ pub fn connect_all(sockets: &mut Sockets<'_>) -> Result<(), RestoreError> {
 }
 
 /// How a socket is made.
-enum How {
+enum Method {
     /// By socketpair(2), with this socket, or with one that is gone.
     Pair(Option<usize>),
     /// By accept(2), of the connection that this socket has made.
@@ -84,20 +83,20 @@ enum How {
     Alone,
 }
 
-fn how(sockets: &Sockets<'_>, image: &SocketImage, listeners: &BTreeSet<&[u8]>) -> How {
+fn how(sockets: &Sockets<'_>, image: &SocketImage, listeners: &BTreeSet<&[u8]>) -> Method {
     let named = |name: &[u8]| name.len() > 2;
     let datagrams = image.kind == libc::SOCK_DGRAM;
     match &image.peer {
         // Among datagram sockets, only a pair tells the process that made it.
-        Peer::Socket(_) | Peer::Gone { .. } if datagrams && image.peer_ids.is_none() => How::Alone,
+        Peer::Socket(_) | Peer::Gone { .. } if datagrams && image.peer_ids.is_none() => Method::Alone,
         Peer::Socket(peer) => {
             let other = sockets.by_ino[peer];
             let other_image = &sockets.images[other];
             match (named(&image.name), named(&other_image.name)) {
-                _ if datagrams => How::Pair(Some(other)),
-                (false, false) => How::Pair(Some(other)),
-                (true, false) => How::Accepted(other),
-                (false, true) => How::Alone,
+                _ if datagrams => Method::Pair(Some(other)),
+                (false, false) => Method::Pair(Some(other)),
+                (true, false) => Method::Accepted(other),
+                (false, true) => Method::Alone,
                 // Both have names: the socket that listened has given its own to the connection.
                 (true, true) => {
                     let (this, that) = (
@@ -105,20 +104,20 @@ fn how(sockets: &Sockets<'_>, image: &SocketImage, listeners: &BTreeSet<&[u8]>) 
                         listeners.contains(other_image.name.as_slice()),
                     );
                     if (this && !that) || (this == that && image.ino > other_image.ino) {
-                        How::Accepted(other)
+                        Method::Accepted(other)
                     } else {
-                        How::Alone
+                        Method::Alone
                     }
                 }
             }
         }
         Peer::Gone { name, .. } => match (named(&image.name), named(name)) {
-            _ if datagrams => How::Pair(None),
-            (_, true) => How::Alone,
-            (true, false) => How::AcceptedOfGone,
-            (false, false) => How::Pair(None),
+            _ if datagrams => Method::Pair(None),
+            (_, true) => Method::Alone,
+            (true, false) => Method::AcceptedOfGone,
+            (false, false) => Method::Pair(None),
         },
-        Peer::None | Peer::Waiting(_) | Peer::Server { .. } | Peer::Lost | Peer::Failed(_) => How::Alone,
+        Peer::None | Peer::Waiting(_) | Peer::Server { .. } | Peer::Lost | Peer::Failed(_) => Method::Alone,
     }
 }
 
@@ -302,7 +301,7 @@ fn bind(
     }
     let done = match directory.is_empty() {
         true => socket::bind(made, &image.name),
-        false => act(&As::default(), || {
+        false => act(&Impersonation::default(), || {
             // Only the child changes its working directory.
             nix::unistd::chdir(OsStr::from_bytes(directory))?;
             socket::bind(made, &image.name).map(|()| [0; 2])
@@ -320,7 +319,7 @@ fn bind(
     };
     let file = open_place(&at).map_err(|errno| failed(image, "finding its name", errno))?;
     if !was_there {
-        sockets.names.add(Trace::Name(at));
+        sockets.names.add(Created::Name(at));
     }
     Ok(Some(file))
 }

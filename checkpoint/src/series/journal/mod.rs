@@ -33,14 +33,15 @@ pub use read::{Journal, Passed, PipeLog};
 pub use review::{Review, Running};
 pub use undo::Undone;
 
-use super::store;
+pub use super::disk::parse_name;
+use super::disk::{self, ENDING};
+pub use super::store::remove_journals as remove;
 use crate::image::codec;
 use header::Live;
 use linux::recorder::Label;
 use nix::sys::stat::FileStat;
 use serde::{Deserialize, Serialize};
 use std::ffi::OsString;
-use std::fs;
 use std::io;
 use std::os::fd::{AsFd, AsRawFd, RawFd};
 use std::os::unix::fs::FileExt;
@@ -50,7 +51,6 @@ use std::sync::atomic::Ordering::SeqCst;
 
 const FORMAT: u32 = 2;
 const HEADER: usize = 28;
-const ENDING: &str = ".journal";
 /// Most bytes of one entry.
 pub const MOST_BYTES: u64 = 1 << 20;
 /// How often the watcher looks for files that a job has opened for writing.
@@ -59,7 +59,7 @@ pub const OPEN_FILES_EVERY: std::time::Duration = std::time::Duration::from_mill
 /// Device and inode number.
 pub type FileId = (u64, u64);
 /// A user and a group.
-pub type Person = (u32, u32);
+pub type UserIds = (u32, u32);
 
 /// The attributes of a file (stat(2)).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -68,7 +68,7 @@ pub struct Attributes {
     pub id: FileId,
     pub mode: u32,
     pub links: u64,
-    pub owner: Person,
+    pub owner: UserIds,
     pub device: u64,
     pub size: u64,
     pub read: (i64, i64),
@@ -160,7 +160,7 @@ pub struct Note {
     /// The folder, if a name in it is changed.
     pub folder: Option<FileId>,
     /// The user and group that have made the change.
-    pub person: Person,
+    pub person: UserIds,
     /// The way back.
     pub undo: Undo,
 }
@@ -272,29 +272,6 @@ impl Secret {
     }
 }
 
-/// The writer and the mark of a generation, by its name.
-pub fn parse_name(name: &str) -> Option<(&str, u64)> {
-    let (writer, mark) = name.strip_suffix(ENDING)?.split_once('-')?;
-    let is_writer = writer.len() == 16 && writer.bytes().all(|digit| digit.is_ascii_hexdigit());
-    Some((writer, mark.parse().ok().filter(|_| is_writer)?))
-}
-
-/// Removes the generations in a folder that `is_meant` chooses, unless their writers live.
-pub fn remove(folder: &Path, is_meant: impl Fn(&fs::DirEntry) -> bool) {
-    for entry in fs::read_dir(folder).into_iter().flatten().flatten() {
-        let is_left = || {
-            let file = store::open_plain(&entry.path());
-            file.is_ok_and(|file| {
-                linux::file_lock::whole(file.as_fd(), libc::LOCK_SH) != Err(nix::Error::EAGAIN)
-            })
-        };
-        if entry.file_name().to_str().and_then(parse_name).is_some() && is_meant(&entry) && is_left() {
-            // A file that stays is removed with the last checkpoint.
-            let _ = fs::remove_file(entry.path());
-        }
-    }
-}
-
 /// Goes on with the CRC-32C of a file, through these bytes.
 pub fn crc_of(path: &Path, mut bytes: std::ops::Range<u64>, mut crc: u32) -> io::Result<u32> {
     let file = crate::inspect::marks::open_quietly(path.as_os_str().as_encoded_bytes())?;
@@ -323,7 +300,7 @@ pub struct Writer {
 impl Writer {
     /// Begins the generation with this mark in a folder. Marks must rise. A thread puts the entries on the disk.
     pub fn begin(folder: &Path, secret: Secret, mark: u64, origin: Origin) -> io::Result<Writer> {
-        store::make_folder(folder)?;
+        disk::make_folder(folder)?;
         let writer = Writer::new(folder.join(secret.name(mark)), secret, mark, origin)?;
         let live = Arc::downgrade(&writer.live);
         linux::next_pid::thread("journal", move || Live::beat(&live)).map(|()| writer)
@@ -335,7 +312,7 @@ impl Writer {
     }
 
     fn new(path: PathBuf, secret: Secret, mark: u64, origin: Origin) -> io::Result<Writer> {
-        let file = store::create(&path)?;
+        let file = disk::create(&path)?;
         // The lock tells a restore that the job still runs. Some file systems have none.
         let _ = linux::file_lock::whole(file.as_fd(), libc::LOCK_EX);
         let mut waiting = secret.frame(mark, 0, &Entry::Begins(FORMAT), &[])?;

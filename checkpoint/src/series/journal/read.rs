@@ -3,7 +3,7 @@
 use super::header::{self, Header};
 use super::{Contents, Entry, FORMAT, FileId, HEADER, MOST_BYTES, Note, Origin, Secret, Touched, Undo};
 use crate::image::codec;
-use crate::series::merge::Place;
+use crate::series::disk::Place;
 
 use linux::recorder::Label;
 use nix::sys::memfd::{MFdFlags, memfd_create};

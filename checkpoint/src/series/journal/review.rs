@@ -11,7 +11,8 @@ use super::{
     parse_name,
 };
 use crate::image::{FileKind, ProcessImage};
-use crate::series::store::{Checkpoint, open_plain};
+use crate::series::disk::open_plain;
+use crate::series::store::Checkpoint;
 use linux::file_lock;
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::ffi::OsStr;

@@ -1,6 +1,7 @@
 use super::*;
 use crate::series::store::{Checkpoint, Manifest};
 use std::collections::HashSet;
+use std::fs;
 use std::fs::File;
 use std::path::PathBuf;
 use std::time::Duration;

@@ -2,7 +2,7 @@
 //! named.
 
 use super::read::{Generation, Stored};
-use super::{Attributes, Contents, FileId, Journal, Note, Person, PipeLog, Touched, Undo, Version};
+use super::{Attributes, Contents, FileId, Journal, Note, PipeLog, Touched, Undo, UserIds, Version};
 use nix::errno::Errno;
 use nix::fcntl::{AT_FDCWD, AtFlags, OFlag, RenameFlags, open, openat, renameat2};
 use nix::sys::stat::{FchmodatFlags, Mode, SFlag, UtimensatFlags, fchmodat, lstat, mknod, utimensat};
@@ -50,7 +50,7 @@ impl Journal {
     pub fn undo(
         self,
         mut wanted: HashSet<FileId>,
-        assume: &mut dyn FnMut(Option<Person>),
+        assume: &mut dyn FnMut(Option<UserIds>),
     ) -> io::Result<Undone> {
         let notes = self.generations.iter().flat_map(|one| one.notes.iter().chain(&one.pending));
         wanted.extend(notes.filter_map(|(note, _)| match &note.undo {
@@ -87,7 +87,7 @@ impl Journal {
 type Found = (Touched, bool);
 
 struct Undoing<'a> {
-    assume: &'a mut dyn FnMut(Option<Person>),
+    assume: &'a mut dyn FnMut(Option<UserIds>),
     /// `/proc/self/fd`, which a thread that acts for a user could not open.
     descriptors: OwnedFd,
     /// See [`Journal::left_at`].

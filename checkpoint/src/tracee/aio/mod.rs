@@ -14,16 +14,22 @@
 //!
 //! A note in the stub says what has to be put back if this program is killed meanwhile ([`note`]).
 //!
-//! Tried in vain: io_getevents(2) tells nothing of what is in flight; io_destroy(2) waits for it, and takes the
+//! No other call serves: io_getevents(2) tells nothing of what is in flight; io_destroy(2) waits for it, and takes the
 //! context; a request that is refused gives its place back at once.
 
-pub(super) mod cpus;
 mod mover;
 mod note;
 
 use super::{Tracee, TraceeError};
 use crate::image::Vma;
 use mover::Mover;
+
+/// Number of requests that one call submits.
+const AT_ONCE: usize = 512;
+/// Offset of the array of addresses in the scratch area. The request lies before it.
+const ARRAY_AT: u64 = 64;
+/// End of the array in the scratch area.
+const REQUESTS_LEN: usize = ARRAY_AT as usize + 8 * AT_ONCE;
 
 /// `struct aio_ring` without its events, bytes.
 const HEADER_LEN: u64 = 32;

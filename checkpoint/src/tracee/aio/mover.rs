@@ -1,19 +1,13 @@
 //! Requests that do nothing but move a ring on.
 
-use super::cpus::{Cpus, possible_cpus};
 use super::note::Note;
-use super::{Event, Ring, strange};
+use super::{ARRAY_AT, AT_ONCE, Event, Ring, strange};
+use crate::tracee::tasks::cpus::{Cpus, possible_cpus};
 use crate::tracee::{Call, Tracee, TraceeError};
 use std::time::{Duration, Instant};
 
 /// The value (`aio_data`) by which, with its address, a request of the tracer is recognised in the ring.
 const COOKIE: u64 = 0x6d69_676b_6169_6f21;
-/// Number of requests that one call submits.
-const AT_ONCE: usize = 512;
-/// Offset of the array of addresses in the scratch area. The request lies before it.
-const ARRAY_AT: u64 = 64;
-/// End of the array in the scratch area.
-pub const REQUESTS_LEN: usize = ARRAY_AT as usize + 8 * AT_ONCE;
 /// How long requests in flight may take to end. A disk has done its part by then.
 const FLIGHT_LIMIT: Duration = Duration::from_millis(200);
 

@@ -2,9 +2,9 @@
 //! that finds the process after this program was killed puts everything back by it
 //! ([`recover`](crate::tracee::recover)).
 
-use super::cpus::{Cpus, MAX_CPUS};
-use super::mover::REQUESTS_LEN;
-use super::{EVENT_LEN, Event, MAX_RING, Ring, strange};
+use crate::tracee::tasks::cpus::{Cpus, MAX_CPUS};
+
+use super::{EVENT_LEN, Event, MAX_RING, REQUESTS_LEN, Ring, strange};
 use crate::tracee::{Call, Tracee, TraceeError};
 
 /// The word by which a note is recognised.

@@ -57,6 +57,7 @@ pub struct Cluster {
     /// The whole limits, with what runs.
     pub limits: Vec<Limit>,
     pub usage: Usage,
+    pub stalls: Stalls,
 }
 
 impl Cluster {
@@ -116,13 +117,14 @@ impl Cluster {
             limits: &task.limits,
         });
         let (running, waiting): (Vec<_>, Vec<_>) = (running.collect(), waiting.collect());
-        let Cluster { now_ms, ref nodes, ref usage, .. } = *self;
-        look(&View { now_ms, nodes, running: &running, waiting: &waiting, limits: &limits, usage })
+        let Cluster { now_ms, ref nodes, ref usage, ref stalls, .. } = *self;
+        look(&View { now_ms, nodes, running: &running, waiting: &waiting, limits: &limits, usage, stalls })
     }
 
     /// Decides, and carries the plan out.
     pub fn step(&mut self) -> Plan {
         let plan = self.with_view(decide);
+        self.stalls.clone_from(&plan.stalls);
         for &(index, node) in &plan.moves {
             let task = &mut self.running[index];
             assert!(

@@ -1,6 +1,7 @@
 //! One example for each rule.
 
 use super::cluster::{Cluster, GIB, Task, task};
+use crate::queue::order::OVERDUE_MS;
 use crate::queue::*;
 
 fn started(plan: &Plan) -> Vec<usize> {
@@ -31,6 +32,43 @@ fn urgency_and_priority_come_before_fair_share() {
         Task { is_urgent: true, ..one() },
     ];
     assert_eq!(started(&cluster.step()), [3, 2, 1, 0]);
+}
+
+#[test]
+fn an_overdue_user_gets_one_turn_within_his_priority() {
+    let mut cluster = Cluster::new(1, 4, 4);
+    cluster.usage.add(0, 1e12, 0);
+    (cluster.now_ms, cluster.stalls) = (OVERDUE_MS, Stalls::from([(0, 0), (1, 1)]));
+    let many = || Task { count: 9, ..task(1, 0) };
+    cluster.waiting =
+        vec![task(5, 0), many(), Task { user: 1, ..many() }, Task { user: 2, priority: 1, ..task(1, 0) }];
+    assert_eq!(started(&cluster.step()), [3, 1, 2, 2]);
+    assert_eq!(cluster.stalls, Stalls::from([(0, OVERDUE_MS), (1, OVERDUE_MS)]));
+}
+
+#[test]
+fn backfill_does_not_end_a_stall_and_a_limit_does() {
+    let mut cluster = Cluster::new(1, 4, 4);
+    let timed = |ms| Task { time_ms: Some(ms), ..task(1, 0) };
+    cluster.run(0, timed(1000));
+    (cluster.now_ms, cluster.stalls) = (5, Stalls::from([(0, 1), (1, 2), (2, 3)]));
+    cluster.limits = vec![Limit { tasks: 0, cpus: 0, memory: 0 }];
+    cluster.waiting = vec![task(4, 0), timed(10), Task { user: 1, limits: vec![0], ..timed(10) }];
+    assert_eq!(started(&cluster.step()), [1]);
+    assert_eq!(cluster.stalls, Stalls::from([(0, 1)]));
+}
+
+#[test]
+fn an_overdue_task_keeps_the_room_that_is_made_for_it() {
+    let mut cluster = Cluster::new(2, 2, 4);
+    (0..2).for_each(|node| cluster.run(node, movable(1, 1, 0)));
+    cluster.usage.add(0, 1e12, 0);
+    (cluster.now_ms, cluster.stalls) = (OVERDUE_MS, Stalls::from([(0, 0)]));
+    cluster.waiting = vec![task(2, 1), Task { user: 1, count: 9, ..task(1, 0) }];
+    assert_eq!(cluster.step().moves.len(), 1);
+    assert!(cluster.step().starts.is_empty());
+    cluster.pass(u64::MAX);
+    assert_eq!(started(&cluster.step()), [0]);
 }
 
 #[test]
@@ -102,7 +140,8 @@ fn nothing_moves_if_waiting_is_faster() {
     cluster.run(0, movable(1, 1, GIB));
     cluster.run(1, Task { time_ms: Some(1000), ..movable(1, 1, GIB) });
     cluster.waiting = vec![task(2, 1)];
-    assert_eq!(cluster.step(), Plan { waits: vec![Some(Wait::Room(Some(1000)))], ..Plan::default() });
+    let Plan { moves, waits, .. } = cluster.step();
+    assert_eq!((moves, waits), (vec![], vec![Some(Wait::Room(Some(1000)))]));
 }
 
 #[test]

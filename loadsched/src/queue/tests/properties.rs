@@ -1,6 +1,7 @@
 //! What holds for any cluster and any tasks. [`Cluster`] checks nodes and limits at each step.
 
 use super::cluster::{Cluster, GIB, Task, task};
+use crate::queue::order::OVERDUE_MS;
 use crate::queue::*;
 use proptest::collection::vec;
 use proptest::option::weighted as maybe;
@@ -124,6 +125,45 @@ proptest! {
         for task in cluster.waiting.iter().filter(|task| task.limits.is_empty()) {
             prop_assert_eq!(place(&task.shape, &cluster.nodes, &room, &task.allowed), None);
         }
+    }
+
+    #[test]
+    fn those_who_have_used_less_do_not_starve_a_task(
+        mut cluster in cluster(),
+        own in any_task(),
+        others in vec(any_task(), 1..6),
+    ) {
+        // Each task runs for an hour or two, and is allowed three at most.
+        const HOUR_MS: u64 = 3_600_000;
+        let slow = |task: Task| {
+            let [left_ms, time_ms] = [Some(task.left_ms), task.time_ms].map(|ms| ms.map(|ms| HOUR_MS + 60 * ms));
+            Task { is_urgent: false, priority: 0, limits: Vec::new(), left_ms: left_ms.unwrap_or(0), time_ms, ..task }
+        };
+        let room: Vec<Amount> = cluster.nodes.iter().map(|node| node.total - node.outside).collect();
+        if place(&own.shape, &cluster.nodes, &room, &own.allowed).is_none() {
+            return Ok(());
+        }
+        cluster.waiting = others.into_iter().map(|task| Task { count: 1_000_000, ..slow(task) }).collect();
+        cluster.step();
+        cluster.usage.add(9, 1e15, 0);
+        cluster.waiting.push(Task { user: 9, count: 1, ..slow(own) });
+        while cluster.waiting.iter().any(|task| task.user == 9) {
+            // The next tasks of the three other users may be as old.
+            prop_assert!(cluster.now_ms <= OVERDUE_MS + 4 * 3 * HOUR_MS);
+            cluster.step();
+            cluster.pass(HOUR_MS);
+        }
+    }
+
+    #[test]
+    fn overdue_users_take_one_turn_each(users in 2..6u32, overdue in vec(any::<bool>(), 6), cpus in 1..12u32) {
+        let mut cluster = Cluster { now_ms: OVERDUE_MS, ..Cluster::new(1, cpus, 4) };
+        (1..users).for_each(|user| cluster.usage.add(user, 1e12, 0));
+        cluster.stalls = (1..users).map(|user| (user, u64::from(!overdue[user as usize]))).collect();
+        cluster.waiting = (0..users).map(|user| Task { user, count: 99, ..task(1, 0) }).collect();
+        let turns = (1..users as usize).filter(|&user| overdue[user]).chain(std::iter::repeat(0));
+        let started = cluster.step().starts.into_iter().map(|start| start.0);
+        prop_assert_eq!(Vec::from_iter(started), Vec::from_iter(turns.take(cpus as usize)));
     }
 
     #[test]

@@ -3,9 +3,10 @@
 use super::open_files::OpenFile;
 use super::pending::{Received, Waiter};
 use super::tree::AsksHome;
-use super::{HostView, InterruptReply, threads};
+use super::{HostView, InterruptReply, hold};
 use crate::proto::fuse::{Answer, InHeader, Request, op};
 use crate::proto::{Hints, Outcome};
+use checkpoint::tracee::is_in_exec;
 use nix::errno::Errno;
 use std::cell::Cell;
 use std::sync::Arc;
@@ -76,13 +77,13 @@ impl<'a> Call<'a> {
     /// [`Call::exchange`] with other arguments.
     pub fn exchange_as(&self, request: Request<'_>, hints: Hints) -> Received {
         self.send(request, hints);
-        let mut is_let_go = !threads::killed::changes_nothing(self.request);
+        let mut is_let_go = !hold::killed::changes_nothing(self.request);
         self.receive(|| {
             if is_let_go || !self.waiter.is_interrupted() {
                 return std::thread::park();
             }
             std::thread::park_timeout(KILLED_WITHIN);
-            if !self.waiter.has_received() && threads::killed::is_killed(self.tid()) {
+            if !self.waiter.has_received() && hold::killed::is_killed(self.tid()) {
                 // After any other error, the kernel would drop the name, and others would lose their places below it.
                 is_let_go = self.answer_now(Err(Errno::EINTR));
             }
@@ -125,7 +126,7 @@ impl<'a> Call<'a> {
         if let Err(errno) = self.view.home.ask(request, hints, true) {
             self.waiter.fail(errno);
         }
-        self.view.readers.seat.free();
+        self.view.readers.pinning.free();
         self.view.order.pass(self.header.unique);
     }
 
@@ -170,18 +171,29 @@ impl<'a> Call<'a> {
         if dentries.is_settled(ticket) || !self.may_wait || self.view.tree.is_renewed_by(self.tid()) {
             return answer();
         }
-        self.view.readers.seat.free();
+        self.view.readers.pinning.free();
         if !may_hold_folder(self.header.opcode) {
             dentries.settle(ticket);
             return answer();
         }
-        let is_held = !dentries.settle_within(ticket, USUALLY_SETTLED) && threads::hold_if_free(self);
+        let is_held = !dentries.settle_within(ticket, USUALLY_SETTLED) && self.hold_if_free();
         let answered = answer();
         if is_held {
             dentries.settle(ticket);
-            threads::release(self.tid());
+            hold::release(self.tid());
         }
         answered
+    }
+
+    /// [Holds](hold::hold) the caller, which may have a lock of the kernel's.
+    pub fn hold_with_locks(&self) -> bool {
+        self.may_wait && hold::hold(self.view, &self.waiter, true)
+    }
+
+    /// [`Call::hold_with_locks`] for any call. One that the thread makes for a tracer would never be stopped by that, and an execve(2)
+    /// would give a traced thread fewer rights.
+    pub fn hold_if_free(&self) -> bool {
+        hold::tracer_of(self.tid()) == Some(0) && !is_in_exec(self.tid()) && self.hold_with_locks()
     }
 }
 

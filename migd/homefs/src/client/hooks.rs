@@ -1,8 +1,8 @@
 //! The decisions that a view leaves to the owner of its guests.
 
 use super::HostView;
+use super::hold;
 use super::pending::Waiter;
-use super::threads;
 use crate::proto::ToHome;
 use linux::path_call::PathCall;
 use nix::errno::Errno;
@@ -24,13 +24,13 @@ pub trait HostHooks: Send + Sync {
         None
     }
 
-    /// Whether guests run, so that answers of home's may be used again. While they are built, home leads their tasks to
-    /// places that may have no name.
+    /// True once the guests run; only then may cached replies be served. While they are built, home leads their tasks to places
+    /// that may have no name.
     fn may_remember(&self) -> bool {
         true
     }
 
-    /// Whether the thread `tid`, which waits in a stat(2) or at a gate, may be traced until the call has ended, so that
+    /// Whether the thread `tid`, which waits in a stat(2) or on its way to `/proc` or `/dev`, may be traced until the call has ended, so that
     /// it gets home's numbers.
     fn may_hold(&self, tid: i32) -> Hold {
         let _ = tid;
@@ -66,9 +66,9 @@ pub trait HostHooks: Send + Sync {
     /// Called before a write of the thread `tid` goes home that has nothing but this number, as a PID file has.
     fn writes_number(&self, _tid: i32, _number: i32) {}
 
-    /// Called when the thread `tid` has made one of many calls of stat(2) that [`HostView::board`] could have answered. The
+    /// Called when the thread `tid` has made one of many calls of stat(2) that [`HostView::stat_cache`] could have answered. The
     /// calls end at the address `behind`.
-    fn wants_board(&self, _tid: i32, _behind: u64) {}
+    fn wants_stat_cache(&self, _tid: i32, _behind: u64) {}
 }
 
 /// Answer of [`HostHooks::may_hold`].
@@ -106,7 +106,7 @@ impl InterruptReply {
 
     /// Makes the thread stop at the end of its call, traced by the caller. `false`: a freeze stops it there, or nobody can.
     pub fn hold(&self) -> bool {
-        threads::hold(&self.view, &self.waiter)
+        hold::hold(&self.view, &self.waiter, false)
     }
 
     /// Lets the thread out. If its request has been answered meanwhile, nothing happens.

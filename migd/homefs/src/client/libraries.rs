@@ -2,7 +2,7 @@
 
 use super::HostView;
 use crate::proto::fuse::{InHeader, ROOT_ID, op};
-use crate::proto::{MOST_WALKS, OpenAhead, TOKEN_DIR_ID, Walk};
+use crate::proto::{MOST_WALKS, Prefetch, TOKEN_DIR_ID, Walk};
 use parking_lot::Mutex;
 
 /// Longest path that is sent ahead, so that all fit into a frame.
@@ -48,7 +48,7 @@ impl HostView {
         paths: impl Iterator<Item = &'a [u8]>,
         open: impl FnOnce() -> T,
     ) -> T {
-        let walk = |path: &[u8]| Walk { from: ROOT_ID, path: path.to_vec(), open: Some(OpenAhead::Handle) };
+        let walk = |path: &[u8]| Walk { from: ROOT_ID, path: path.to_vec(), open: Some(Prefetch::Handle) };
         let walks = paths.filter(|path| path.len() <= LONGEST).map(walk).collect();
         *self.libraries.0.lock() = Some(Task { thread, walks, opens_handle: false });
         let opened = open();

@@ -5,30 +5,29 @@
 //!
 //! | part | what |
 //! |---|---|
-//! | `device`, `readers`, `seat`, `init` | `/dev/fuse`, and the threads that read it |
-//! | `requests`, `call`, `ops/` | a request from its arrival to its reply, and the operations |
+//! | `device`, `fuse/` | `/dev/fuse`, and the threads that read it |
+//! | `call`, `ops/` | a request from its arrival to its reply, and the operations |
 //! | `pending`, `replies` | who waits for home, and what home says |
 //! | `cache/` | all that is kept under leases, here and in the kernel |
 //! | `open_files`, `openings` | the files that the kernel has open, and those that a move is about to open |
 //! | `write_behind`, `page_writes`, `order` | writes that are under way, and what has to wait for them |
 //! | `local/` | verified contents from this host's disk |
-//! | `threads/` | calls whose result FUSE cannot give: the guest's thread is held, and the result set right |
-//! | `tree`, `places`, `moved_folders` | this process' own ways into the mount |
+//! | `hold/`, `threads/` | calls whose result FUSE cannot give: the guest's thread is held, and the result set right |
+//! | `tree`, `places/` | this process' own ways into the mount |
 //!
 //! # Order of locks
 //!
-//! `cache` → `dentries` → `board` → `device`, `cache` → `tree`, and `openings` → the link. No lock is taken under any of the others. Nothing waits for
-//! home or for a guest under a lock.
+//! `cache` → `dentries` → `stat_cache` → `device`, `cache` → `tree`, and `openings` → the link. No lock is taken under any of the
+//! others. Nothing waits for home or for a guest under a lock.
 
 mod cache;
 pub(crate) mod call;
-mod chores;
 mod device;
+mod fuse;
+pub(crate) mod hold;
 mod hooks;
-mod init;
 mod libraries;
 mod local;
-mod moved_folders;
 pub(crate) mod open_files;
 mod openings;
 mod ops;
@@ -36,31 +35,30 @@ mod order;
 mod page_writes;
 pub(crate) mod pending;
 mod places;
-mod readers;
 mod replies;
-mod requests;
-mod same_file;
-mod seat;
-pub(crate) mod threads;
+mod threads;
 mod tree;
+mod worker;
 mod write_behind;
 
+pub use self::fuse::init::raise_read_ahead;
 pub use self::hooks::{Hold, HostHooks, InterruptReply, NoHooks};
-pub use self::init::raise_read_ahead;
 pub use self::local::disk_cache::DiskCache;
+pub use self::places::same_file::{is_another_directory, is_another_file};
 pub use self::places::{device_of, forget_directory, place_of, place_of_file, works_in};
-pub use self::same_file::{is_another_directory, is_another_file};
 pub use self::write_behind::WRITE_LAG;
 
 pub(crate) use self::ops::transfers::answer_read;
 
 use self::cache::Cache;
 use self::device::Device;
+use self::fuse::readers;
 use self::pending::Home;
+use self::places::moved_folders;
 use crate::proto::{ToHome, Wire};
-use linux::stat_board::Board;
+use linux::stat_cache::StatCache;
 use linux::statx::statx_fd;
-use linux::{apart, thread_kick};
+use linux::{private_fds, thread_kick};
 use nix::fcntl::OFlag;
 use nix::mount::MsFlags;
 use nix::sys::stat::Mode;
@@ -91,7 +89,6 @@ pub struct HostView {
 }
 
 impl HostView {
-    /// Opens `/dev/fuse`.
     pub fn open_device() -> io::Result<OwnedFd> {
         Ok(nix::fcntl::open("/dev/fuse", OFlag::O_RDWR | OFlag::O_CLOEXEC, Mode::empty())?)
     }
@@ -114,7 +111,7 @@ impl HostView {
     ) -> io::Result<Arc<HostView>> {
         thread_kick::prepare()?;
         crate::allow_descriptors()?;
-        apart::serve();
+        private_fds::serve();
         let (device, home, tree) = (Arc::new(Device::new(device)), Arc::new(Home::new(wire)), Arc::default());
         let view = Arc::new(HostView {
             cache: Cache::new(Arc::clone(&device), Arc::clone(&home), Arc::clone(&tree)),
@@ -140,14 +137,14 @@ impl HostView {
     /// Ends the service. Each request that waits gets `ENOTCONN`, and so does each later one.
     pub fn stop(&self) {
         self.home.give_up();
-        self.cache.boards.set(cache::Closure::Stopped, true);
+        self.cache.stat_caches.set(cache::Closure::Stopped, true);
         // A notice to the kernel may wait for a folder that a guest holds, and so for a reader.
         self.settle_names();
         self.readers.stop();
         self.device.close();
     }
 
-    /// Notes that home has said something on another way. To be called in the order of home's words.
+    /// Notes a message from home that is not about files. To be called in the order of home's messages.
     pub fn hear(&self) {
         self.home.count_message();
         self.cache.hear();
@@ -159,13 +156,13 @@ impl HostView {
         self.home.messages()
     }
 
-    /// Waits until the kernel has dropped the names whose leases have ended. To be called before a guest gets to know of a word of
-    /// home's, but not by the thread that reads the link. `false`: the wait was in vain.
+    /// Waits until the kernel has dropped the names whose leases have ended. To be called before a guest gets to know of a message
+    /// from home, but not by the thread that reads the link. `false`: the wait was in vain.
     pub fn settle_names(&self) -> bool {
         self.cache.dentries.settle(self.cache.dentries.ticket())
     }
 
-    /// Notes that a signal has come from home. To be called in the order of home's words.
+    /// Notes that a signal has come from home. To be called in the order of home's messages.
     pub fn signal_comes(&self) {
         self.streams.signals.comes();
     }
@@ -234,17 +231,17 @@ impl HostView {
         self.cache.dentries.forget_old_answers();
     }
 
-    /// The board for guests. The first call makes it, for the mount that has the device number `mount`.
-    pub fn board(&self, mount: impl FnOnce() -> io::Result<u64>) -> io::Result<Arc<Board>> {
-        match self.cache.boards.board() {
-            Some(board) => Ok(board),
-            None => Ok(self.cache.put_up(Board::new(mount()?)?)),
+    /// The stat cache for guests. The first call makes it, for the mount that has the device number `mount`.
+    pub fn stat_cache(&self, mount: impl FnOnce() -> io::Result<u64>) -> io::Result<Arc<StatCache>> {
+        match self.cache.stat_caches.stat_cache() {
+            Some(stat_cache) => Ok(stat_cache),
+            None => Ok(self.cache.put_up(StatCache::new(mount()?)?)),
         }
     }
 
-    /// Closes the board for good. Returns whether there was one.
-    pub fn end_board(&self) -> bool {
-        self.cache.boards.end()
+    /// Closes the stat cache for good. Returns whether there was one.
+    pub fn end_stat_cache(&self) -> bool {
+        self.cache.stat_caches.end()
     }
 
     /// The reason why the guests have to leave soon, if somebody on either node waits to write a file that they read from this disk.

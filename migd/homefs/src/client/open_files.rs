@@ -1,17 +1,13 @@
 //! The files that the kernel has open, by home's handles.
 
+use super::cache::{Cursor, Opener};
 use super::local::copies::LocalCopy;
-use super::ops::lists::Cursor;
 use crate::proto::fuse::fopen;
 use crate::proto::{Opened, Version};
 use foldhash::HashMap;
 use parking_lot::{Mutex, MutexGuard};
 use std::sync::{Arc, OnceLock};
 
-/// The opens that a handle may serve: the user and the group, and those flags that make a difference at home.
-pub type Opener = ((u32, u32), u32);
-
-/// An open file.
 pub struct OpenFile {
     pub node: u64,
     pub opened: Opened,
@@ -26,6 +22,8 @@ pub struct FileState {
     pub opener: Option<Opener>,
     /// The kernel asks for the attributes before a read, and reads its pages.
     pub reads_pages: bool,
+    /// Each read and write is a request. The kernel asks for the attributes only to seek to the end.
+    pub is_direct: bool,
     /// The open has made the kernel drop its pages, when the file had this version. Its first use shows that this is done.
     pub dropped_pages: Option<Version>,
     /// The whole contents, in the version of the open.

@@ -1,4 +1,4 @@
-//! Has a guest's closes reach home before its later words.
+//! Has a guest's closes reach home before its later requests.
 //!
 //! A program closes a file and says so, and another one at once locks or runs the file. But the kernel tells of a close in the
 //! background, and another reader of `/dev/fuse` may be quicker with the next request. The kernel numbers its requests in their
@@ -110,7 +110,7 @@ pub fn await_turn(call: &Call<'_>) {
     if !is_close {
         view.order.pass(header.unique);
     }
-    let is_word = match header.opcode {
+    let is_observable = match header.opcode {
         op::WRITE | op::RELEASE => call.file().is_some_and(|file| file.is_stream()),
         op::READ => semaphore::handle_of_node(header.nodeid).is_some(),
         _ => !call.waiter.changed_names.is_empty(),
@@ -118,7 +118,7 @@ pub fn await_turn(call: &Call<'_>) {
     // The supervisor asks for a file's handle before it has home lock the file, or send through it.
     let asks_for_handle =
         header.opcode == op::IOCTL && request.arguments().is_ok_and(|it: IoctlIn| it.cmd == HANDLE_OF);
-    if is_word || asks_for_handle || matches!(header.opcode, op::WRITE | op::SETATTR) {
+    if is_observable || asks_for_handle || matches!(header.opcode, op::WRITE | op::SETATTR) {
         await_earlier_closes(call);
         if !writes_pages && call.may_wait && view.page_writes.are_unsettled() {
             // That wait would otherwise wait for this close.
@@ -130,7 +130,7 @@ pub fn await_turn(call: &Call<'_>) {
     // again from a checkpoint.
     let has_untold = match header.opcode {
         op::RELEASE => call.may_wait && view.hooks.has_untold_unlocks(),
-        _ => is_word && view.hooks.has_untold_closes(),
+        _ => is_observable && view.hooks.has_untold_closes(),
     };
     if has_untold {
         view.hooks.tell_closes();
@@ -143,7 +143,7 @@ pub fn await_earlier_closes(call: &Call<'_>) {
 }
 
 impl HostView {
-    /// Waits until the closes that the kernel has told of have been sent, but not for long. To be called before a word that is no request.
+    /// Waits until the closes that the kernel has told of have been sent, but not for long. To be called before a message that is no request.
     pub fn send_closes(&self) {
         self.await_requests();
         if self.page_writes.are_unsettled() {
@@ -155,7 +155,7 @@ impl HostView {
     /// shows that gap, which costs a round trip.
     pub fn send_all_closes(&self) {
         if let Some(root) = self.tree.root() {
-            let _ = linux::apart::ask(|| statfs(root).map(drop));
+            let _ = linux::private_fds::ask(|| statfs(root).map(drop));
         }
         self.send_closes();
     }

@@ -1,7 +1,7 @@
 //! Waits for pages that guests have written through memory, on kernels before Linux 6.16.
 //!
 //! A mapping's end waits until its pages are written. For these kernels that is when they have made a copy of each
-//! (`fuse_writepages_fill`, fs/fuse/file.c), and the requests follow in the background. So a guest's next word, its end or its move
+//! (`fuse_writepages_fill`, fs/fuse/file.c), and the requests follow in the background. So a guest's next request, its end or its move
 //! would overtake them.
 
 use super::HostView;
@@ -30,7 +30,7 @@ struct State {
 #[derive(Default)]
 pub struct PageWrites {
     state: Mutex<State>,
-    spare_the_disk: AtomicBool,
+    skips_the_disk: AtomicBool,
 }
 
 impl PageWrites {
@@ -39,7 +39,6 @@ impl PageWrites {
         (linux::kernel::version() < (6, 16)).then(|| self.state.lock())
     }
 
-    /// Notes such a request.
     pub fn asked(&self, unique: u64) {
         if let Some(mut state) = self.state() {
             state.open.insert(unique);
@@ -58,18 +57,18 @@ impl PageWrites {
     }
 
     /// Whether an FSYNC comes of [`HostView::without_disk`].
-    pub fn spare_the_disk(&self) -> bool {
-        self.spare_the_disk.load(Ordering::Acquire)
+    pub fn skips_the_disk(&self) -> bool {
+        self.skips_the_disk.load(Ordering::Acquire)
     }
 }
 
 impl HostView {
     /// Runs `sync`, which writes pages of frozen guests back. They have to reach home, but not its disk.
     pub fn without_disk<T>(&self, sync: impl FnOnce() -> T) -> T {
-        self.page_writes.spare_the_disk.store(true, Ordering::Release);
+        self.page_writes.skips_the_disk.store(true, Ordering::Release);
         let done = sync();
         self.await_pages(Duration::MAX);
-        self.page_writes.spare_the_disk.store(false, Ordering::Release);
+        self.page_writes.skips_the_disk.store(false, Ordering::Release);
         done
     }
 

@@ -42,10 +42,10 @@ impl HostView {
                 self.cache.forget_unused();
                 self.tree.soon(|tree| tree.drop_unused_names());
             }
-            ToHost::Lent { node, file } => self.local.passthrough.offer(node, file),
-            ToHost::LoanWanted(node) => {
+            ToHost::Delegated { node, file } => self.local.passthrough.offer(node, file),
+            ToHost::DelegationWanted(node) => {
                 if self.local.passthrough.want(node) == Some(false) {
-                    self.cache.mention_soon(ToHome::DeclineLoan(Some(node)));
+                    self.cache.mention_soon(ToHome::DeclineDelegation(Some(node)));
                 }
             }
         }

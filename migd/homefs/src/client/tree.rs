@@ -6,11 +6,11 @@
 //! An open drops a file's pages (`fuse_open`), and the host answers such an open by itself. FUSE has a notice for that too. But that
 //! leaves the file's length as it is, and makes the kernel discard the attributes that a guest is asking for (`attr_version`).
 
-use super::chores::Chores;
-use super::places::handle_of_node;
+use super::worker::Worker;
+
 use crate::proto::{OF_NODE, paths};
 use linux::statx::statx_fd;
-use linux::{apart, file_handle};
+use linux::{file_handle, private_fds};
 use nix::errno::Errno;
 use nix::fcntl::OFlag;
 use nix::sys::stat::Mode;
@@ -44,7 +44,7 @@ impl AsksHome {
     /// Asks a question that is meant for home, [apart] and in a new thread: home leads a thread that has looked a link up.
     pub fn ask<T: Send>(question: impl FnOnce() -> T + Send) -> io::Result<T> {
         linux::threads::aside("question", || {
-            apart::enter();
+            private_fds::enter();
             as_member(&ASK_HOME, question)
         })
     }
@@ -73,8 +73,8 @@ pub struct Tree {
     renewers: Mutex<Vec<i32>>,
     /// The files that are to be renewed soon.
     stale: Mutex<BTreeSet<u64>>,
-    chores: Chores,
-    renewals: Chores,
+    worker: Worker,
+    renewals: Worker,
 }
 
 impl Tree {
@@ -87,12 +87,11 @@ impl Tree {
     }
 
     /// Has another thread do something that waits for home.
-    pub fn soon(self: &Arc<Self>, chore: impl FnOnce(&Tree) + Send + 'static) {
+    pub fn soon(self: &Arc<Self>, task: impl FnOnce(&Tree) + Send + 'static) {
         let tree = Arc::clone(self);
-        self.chores.soon(move || chore(&tree));
+        self.worker.soon(move || task(&tree));
     }
 
-    /// Looks a path up.
     pub fn look(&self, path: &[u8]) {
         self.root().inspect(|root| look(root, path));
     }
@@ -108,18 +107,29 @@ impl Tree {
         }
     }
 
-    /// Opens a node without a word to home, which drops a file's pages. `ESTALE`: the kernel does not know the node.
+    /// Opens a node without asking home, which drops a file's pages. `ESTALE`: the kernel does not know the node.
     pub fn open(&self, node: u64) -> io::Result<File> {
+        self.open_with(node, libc::O_RDONLY)
+    }
+
+    fn open_with(&self, node: u64, flags: i32) -> io::Result<File> {
         let (root, handle) = self.root().zip(handle_of_node(node)).ok_or(Errno::ESTALE)?;
-        as_member(&self.openers, || {
-            Ok(file_handle::open(File::open(root)?.as_fd(), &handle, libc::O_RDONLY)?.into())
-        })
+        as_member(&self.openers, || Ok(file_handle::open(File::open(root)?.as_fd(), &handle, flags)?.into()))
     }
 
     /// Drops the pages of a file, and corrects its length unless that is `size`. This waits for home. Returns whether it was done.
     pub fn renew(&self, node: u64, size: Option<u64>) -> bool {
+        self.renew_by(libc::O_RDONLY, node, size)
+    }
+
+    /// Corrects the length of a file unless that is `size`, and leaves its pages. This waits for home.
+    pub fn renew_length(&self, node: u64, size: u64) {
+        self.renew_by(libc::O_PATH, node, Some(size));
+    }
+
+    fn renew_by(&self, flags: i32, node: u64, size: Option<u64>) -> bool {
         static WARNED: Once = Once::new();
-        let renew = || as_member(&self.renewers, || renew_size(self.open(node)?.as_fd(), size));
+        let renew = || as_member(&self.renewers, || renew_size(self.open_with(node, flags)?.as_fd(), size));
         let Err(error) = AsksHome::ask(renew).and_then(|renewed| renewed) else { return true };
         // These errors say that the file, the mount or home is gone.
         if !matches!(
@@ -155,7 +165,8 @@ impl Tree {
     /// Has the kernel forget all nodes that no guest uses. By itself, it does that only when this node is short of memory.
     pub fn drop_unused_names(&self) {
         let open = |root| nix::fcntl::open(root, OFlag::O_PATH | OFlag::O_CLOEXEC, Mode::empty());
-        let drop_names = |root| apart::ask(|| linux::fuse_device::drop_unused_names(open(root)?.as_fd()));
+        let drop_names =
+            |root| private_fds::ask(|| linux::fuse_device::drop_unused_names(open(root)?.as_fd()));
         if let Some(Err(errno)) = self.root().map(drop_names) {
             tracing::warn!(%errno, "a guest that touches very many files may be refused further ones");
         }
@@ -194,4 +205,15 @@ fn look_up_to(root: &Path, path: &[u8], tries: usize) {
     if let Err(error) = asked {
         tracing::warn!(%error, "a guest may not notice that its directory has another name");
     }
+}
+
+/// `FILEID_INO64_GEN` (include/linux/exportfs.h): the node's number, its upper half first, and its generation.
+pub(super) const NODE: i32 = 0x81;
+
+/// The handle by which the kernel finds a node that it knows. Home gives all nodes the generation 0.
+pub(super) fn handle_of_node(node: u64) -> Option<file_handle::FileHandle> {
+    file_handle::FileHandle::of_parts(
+        NODE,
+        &[(node >> 32) as u32, node as u32, 0].map(u32::to_ne_bytes).concat(),
+    )
 }

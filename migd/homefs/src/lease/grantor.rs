@@ -35,7 +35,6 @@ impl Grantor {
         self.generations.get(&lease.object) == Some(&lease.generation)
     }
 
-    /// Whether an object is leased.
     pub fn is_leased(&self, object: Object) -> bool {
         self.generations.contains_key(&object)
     }
@@ -45,7 +44,6 @@ impl Grantor {
         self.generations.range(Object::all_of(node)).next().is_some()
     }
 
-    /// The number of leases.
     pub fn count(&self) -> usize {
         self.generations.len()
     }

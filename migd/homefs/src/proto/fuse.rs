@@ -164,12 +164,10 @@ structures! {
 }
 
 impl InHeader {
-    /// The calling thread.
     pub fn tid(&self) -> i32 {
         self.pid as i32
     }
 
-    /// The caller's user and group.
     pub fn user(&self) -> (u32, u32) {
         (self.uid, self.gid)
     }
@@ -218,7 +216,6 @@ impl NumberOut {
     }
 }
 
-/// A request of the kernel's.
 #[derive(Debug, Clone, Copy)]
 pub struct Request<'a> {
     pub header: InHeader,
@@ -265,7 +262,6 @@ impl<'a> Request<'a> {
         [folder].into_iter().chain(target).map(|folder| Ok((folder, r.name()?))).collect()
     }
 
-    /// The flags of a rename.
     pub fn rename_flags(&self) -> Answer<u32> {
         match self.header.opcode {
             op::RENAME2 => Ok(self.arguments::<Rename2In>()?.flags),
@@ -286,7 +282,6 @@ impl<'a> Reader<'a> {
         Ok(value)
     }
 
-    /// The next `count` bytes.
     pub fn bytes(&mut self, count: usize) -> Answer<&'a [u8]> {
         self.0.split_off(..count).ok_or(Errno::EINVAL)
     }

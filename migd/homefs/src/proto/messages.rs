@@ -28,8 +28,8 @@ pub enum ToHome {
     WorksIn { thread: i32, node: Option<u64> },
     /// The host's kernel has followed a [`ToHost::Look`].
     Looked,
-    /// The host has no use for the loan of this node. `None`: for any loan.
-    DeclineLoan(Option<u64>),
+    /// The host has no use for the delegation of this node. `None`: for any delegation.
+    DeclineDelegation(Option<u64>),
 }
 
 /// What the host knows of a request beyond its bytes.
@@ -75,12 +75,12 @@ pub struct Walk {
     pub from: u64,
     pub path: Vec<u8>,
     /// A regular file at the end is opened for reading, unless this is `None`.
-    pub open: Option<OpenAhead>,
+    pub open: Option<Prefetch>,
 }
 
-/// How much of a file comes ahead.
+/// How much of a file is prefetched.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub enum OpenAhead {
+pub enum Prefetch {
     Handle,
     /// The handle, and the contents if they are small.
     Contents,
@@ -103,12 +103,12 @@ pub enum ToHost {
     /// Home has too many nodes or open files, and the host is to give up those that no guest uses.
     Crowded,
     /// This file will not change as long as the host is connected.
-    Lent {
+    Delegated {
         node: u64,
         file: Described,
     },
-    /// Somebody waits to write the lent file with this node.
-    LoanWanted(u64),
+    /// Somebody waits to write the delegated file with this node.
+    DelegationWanted(u64),
 }
 
 /// The reply to a request. The host takes its parts in this order.
@@ -148,7 +148,7 @@ pub enum Fact {
     },
     /// The request has the same reply whenever this user makes it: READLINK, ACCESS, GETXATTR or LISTXATTR.
     Repeatable,
-    /// A file that was opened ahead, for the caller.
+    /// A file that was prefetched, for the caller.
     Opened {
         node: u64,
         file: Opened,
@@ -178,12 +178,11 @@ pub enum Outcome {
     /// The name is that of an automount with this path. A look at one mounts nothing (`follow_automount`, fs/namei.c), and a LOOKUP
     /// does not tell whether the program only looks. So the host asks again.
     Automount(Vec<u8>),
-    /// A lease of fcntl(2) is in the way of an open. It may be the guest's own, which it gives up when it gets the signal. So the
+    /// An fcntl(2) lease is in the way of an open. It may be the guest's own, which it gives up when it gets the signal. So the
     /// host has the call repeated, as after an interrupt.
     Busy,
 }
 
-/// An open file.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub struct Opened {
     pub handle: u64,

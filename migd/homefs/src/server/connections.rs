@@ -1,17 +1,16 @@
 //! The hosts that are connected. There are two during a move from host to host.
 
-use super::loans::Loans;
+use super::delegations::Delegations;
 use crate::proto::{self, ToHost, Wire};
 use parking_lot::RwLock;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
-/// A host's connection.
 pub struct Connection {
     pub id: u64,
     wire: Arc<dyn Wire>,
     is_alive: AtomicBool,
-    pub(super) loans: Loans,
+    pub(super) delegations: Delegations,
     /// Each [`Work`](super::Work) of this host has a share in this.
     pub(super) works: Arc<()>,
 }
@@ -31,7 +30,6 @@ impl Connection {
     }
 }
 
-/// All connections.
 #[derive(Default)]
 pub struct Connections {
     all: RwLock<Vec<Arc<Connection>>>,
@@ -41,8 +39,13 @@ pub struct Connections {
 impl Connections {
     pub fn add(&self, wire: Arc<dyn Wire>) -> u64 {
         let id = self.last.fetch_add(1, Ordering::SeqCst) + 1;
-        let connection =
-            Connection { id, wire, is_alive: true.into(), loans: Loans::new(), works: Arc::default() };
+        let connection = Connection {
+            id,
+            wire,
+            is_alive: true.into(),
+            delegations: Delegations::new(),
+            works: Arc::default(),
+        };
         self.all.write().push(Arc::new(connection));
         id
     }

@@ -13,7 +13,7 @@ use std::os::fd::BorrowedFd;
 
 use foldhash::HashMap;
 use foldhash::quality::FixedState;
-use linux::in_person::Person;
+use linux::as_user::UserIds;
 use linux::statx::{self, Statx};
 use nix::errno::Errno;
 
@@ -41,9 +41,9 @@ pub enum Times {
     Blind,
 }
 
-/// Who keeps a file system's files.
+/// The storage of a file system's files.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Keeper {
+enum Backing {
     /// This kernel, and inotify(7) tells of all changes.
     Watched,
     /// This kernel, with names that ignore case or have aliases.
@@ -58,33 +58,33 @@ enum Keeper {
 
 /// The file systems whose files have a true size, so that a host may keep their pages. All others (procfs, sysfs, control groups,
 /// whatever is unknown) are read without a cache.
-const CACHEABLE: &[(i64, Keeper, Times)] = &[
-    (0xef53, Keeper::Watched, Times::Fine),          // ext2, ext3, ext4
-    (0x5846_5342, Keeper::Watched, Times::Fine),     // xfs
-    (0x9123_683e, Keeper::Watched, Times::Fine),     // btrfs
-    (0xf2f5_2010, Keeper::Watched, Times::Ticking),  // f2fs
-    (0x7371_7368, Keeper::Watched, Times::Ticking),  // squashfs
-    (0xe0f5_e1e2, Keeper::Watched, Times::Ticking),  // erofs
-    (0x0102_1994, Keeper::Watched, Times::Blind),    // tmpfs
-    (0x8584_58f6, Keeper::Watched, Times::Blind),    // ramfs
-    (0x2fc1_2fc1, Keeper::Watched, Times::Blind),    // zfs
-    (0xca45_1a4e, Keeper::Watched, Times::Blind),    // bcachefs
-    (0x794c_7630, Keeper::Layers, Times::Layered),   // overlayfs
-    (0x9660, Keeper::Unwatched, Times::Ticking),     // iso9660
-    (0x1501_3346, Keeper::Unwatched, Times::Coarse), // udf
-    (0x4d44, Keeper::Unwatched, Times::Coarse),      // vfat
-    (0x2011_bab0, Keeper::Unwatched, Times::Coarse), // exfat
-    (0x7366_746e, Keeper::Unwatched, Times::Coarse), // ntfs3
-    (0x3153_464a, Keeper::Unwatched, Times::Coarse), // jfs
-    (0x3434, Keeper::Unwatched, Times::Coarse),      // nilfs
-    (0x6573_5546, Keeper::Program, Times::Coarse),   // fuse, virtiofs
-    (0x6969, Keeper::Server, Times::Coarse),         // nfs
-    (0xff53_4d42, Keeper::Server, Times::Coarse),    // cifs
-    (0xfe53_4d42, Keeper::Server, Times::Coarse),    // smb2
-    (0x0102_1997, Keeper::Server, Times::Coarse),    // 9p
-    (0x00c3_6400, Keeper::Server, Times::Coarse),    // ceph
-    (0x4750_4653, Keeper::Server, Times::Coarse),    // gpfs
-    (0x0bd0_0bd0, Keeper::Server, Times::Coarse),    // lustre
+const CACHEABLE: &[(i64, Backing, Times)] = &[
+    (0xef53, Backing::Watched, Times::Fine),          // ext2, ext3, ext4
+    (0x5846_5342, Backing::Watched, Times::Fine),     // xfs
+    (0x9123_683e, Backing::Watched, Times::Fine),     // btrfs
+    (0xf2f5_2010, Backing::Watched, Times::Ticking),  // f2fs
+    (0x7371_7368, Backing::Watched, Times::Ticking),  // squashfs
+    (0xe0f5_e1e2, Backing::Watched, Times::Ticking),  // erofs
+    (0x0102_1994, Backing::Watched, Times::Blind),    // tmpfs
+    (0x8584_58f6, Backing::Watched, Times::Blind),    // ramfs
+    (0x2fc1_2fc1, Backing::Watched, Times::Blind),    // zfs
+    (0xca45_1a4e, Backing::Watched, Times::Blind),    // bcachefs
+    (0x794c_7630, Backing::Layers, Times::Layered),   // overlayfs
+    (0x9660, Backing::Unwatched, Times::Ticking),     // iso9660
+    (0x1501_3346, Backing::Unwatched, Times::Coarse), // udf
+    (0x4d44, Backing::Unwatched, Times::Coarse),      // vfat
+    (0x2011_bab0, Backing::Unwatched, Times::Coarse), // exfat
+    (0x7366_746e, Backing::Unwatched, Times::Coarse), // ntfs3
+    (0x3153_464a, Backing::Unwatched, Times::Coarse), // jfs
+    (0x3434, Backing::Unwatched, Times::Coarse),      // nilfs
+    (0x6573_5546, Backing::Program, Times::Coarse),   // fuse, virtiofs
+    (0x6969, Backing::Server, Times::Coarse),         // nfs
+    (0xff53_4d42, Backing::Server, Times::Coarse),    // cifs
+    (0xfe53_4d42, Backing::Server, Times::Coarse),    // smb2
+    (0x0102_1997, Backing::Server, Times::Coarse),    // 9p
+    (0x00c3_6400, Backing::Server, Times::Coarse),    // ceph
+    (0x4750_4653, Backing::Server, Times::Coarse),    // gpfs
+    (0x0bd0_0bd0, Backing::Server, Times::Coarse),    // lustre
 ];
 
 /// The upper half of the inode numbers of `.zfs` and of the folders in it (`ZFSCTL_INO_ROOT`), where snapshots come and go without an event.
@@ -117,7 +117,7 @@ pub struct Device {
     /// The mount is a home file system of migd itself, which must not be entered.
     refused: bool,
     /// The only user whom the file system lets in: not even root may enter.
-    pub only: Option<Person>,
+    pub only: Option<UserIds>,
 }
 
 /// The kinds of autofs (Documentation/filesystems/autofs.rst).
@@ -173,9 +173,7 @@ struct State {
 /// Attributes of a file, and the file system on which it lies.
 #[derive(Clone, Copy)]
 pub struct Found {
-    /// Attributes as statx(2) gave them.
     pub st: Statx,
-    /// The file's file system.
     pub device: Device,
     /// A hash of the file's handle, if a server has the file. A server may give several files one inode number: those of snapshots, of
     /// subvolumes, or of the disks below one export.
@@ -308,7 +306,7 @@ impl Devices {
         let ask = |flags| statx::statx(fd, c"", empty | flags, mask).map_err(errno_of);
         let (st, only) = match ask(libc::AT_STATX_DONT_SYNC) {
             Err(Errno::EACCES) => {
-                let only = Person::of_mount(fd).ok_or(Errno::EACCES)?;
+                let only = UserIds::of_mount(fd).ok_or(Errno::EACCES)?;
                 (only.act(|| ask(libc::AT_STATX_DONT_SYNC)).map_err(|_| Errno::EACCES)??, Some(only))
             }
             st => (st?, None),
@@ -334,7 +332,7 @@ impl Devices {
         })
     }
 
-    fn device(&self, st: &Statx, fd: BorrowedFd<'_>, only: Option<Person>) -> Answer<Device> {
+    fn device(&self, st: &Statx, fd: BorrowedFd<'_>, only: Option<UserIds>) -> Answer<Device> {
         let dev = dev_of(st);
         let key = (st.stx_mnt_id, dev);
         if let Some(known) = self.state.lock().mounts.get(&key) {
@@ -345,8 +343,8 @@ impl Devices {
         let refused = name == b"fuse.migd";
         let magic = if refused { 0 } else { magic_of(fd, &name)? };
         let known = CACHEABLE.iter().find(|known| known.0 == magic);
-        let (keeper, times) = known.map_or((Keeper::Unwatched, Times::Blind), |known| (known.1, known.2));
-        let (cached, local) = (known.is_some(), matches!(keeper, Keeper::Watched | Keeper::Unwatched));
+        let (backing, times) = known.map_or((Backing::Unwatched, Times::Blind), |known| (known.1, known.2));
+        let (cached, local) = (known.is_some(), matches!(backing, Backing::Watched | Backing::Unwatched));
         let limits_users = limits_users(&options) || cached && local && linux::quota::is_enforced(fd);
         let has = |wanted: &[u8]| options.split(|byte| *byte == b',').any(|option| option == wanted);
         let autofs =
@@ -365,9 +363,9 @@ impl Devices {
             } else {
                 times
             },
-            knows_writers: keeper != Keeper::Server,
+            knows_writers: backing != Backing::Server,
             is_nfs: magic == libc::NFS_SUPER_MAGIC,
-            changes_only_here: matches!(keeper, Keeper::Watched | Keeper::Layers),
+            changes_only_here: matches!(backing, Backing::Watched | Backing::Layers),
             local,
             is_zfs: name == b"zfs",
             limits_users,

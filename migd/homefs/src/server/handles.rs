@@ -5,15 +5,14 @@
 //! the table ([`Handles::hold`], during a move) none ends.
 
 use super::devices::{Device, is_nearly_full};
-use super::leases::versions::Stamp;
 use crate::proto::fuse::{Answer, fopen};
 use crate::proto::{Opened, Room};
 use crate::streams::server::Stream;
 use checkpoint::deputy::ProgramHold;
 use parking_lot::{Mutex, MutexGuard};
-use std::os::fd::{AsFd, OwnedFd};
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
 
 use foldhash::{HashMap, HashSet};
 use nix::errno::Errno;
@@ -25,12 +24,10 @@ const MAX_HANDLES: usize = 1 << 20;
 /// Kind of an open file of the deputy.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub enum HandleKind {
-    /// A regular file.
     Regular {
         /// Other processes at home share the open file description, and so its position.
         shared_position: bool,
     },
-    /// A directory.
     Directory,
     /// A file opened with `O_PATH`: its descriptor can name the file, and nothing else.
     Place,
@@ -49,12 +46,10 @@ pub enum Position {
 
 /// Kind of a handle, with the state that it needs.
 pub enum Kind {
-    /// A regular file.
     Regular(Position),
     /// A directory, with the position at which the guest's last request has left it. Processes at home may share the
     /// description, and go on from there. The lock lets one request in at a time.
     Directory(Mutex<Option<i64>>),
-    /// A stream.
     Stream(Stream),
     /// A POSIX semaphore that guests have mapped.
     Semaphore(linux::semaphore::Semaphore),
@@ -62,11 +57,9 @@ pub enum Kind {
 
 /// An open file at home.
 pub struct Handle {
-    /// The handle's number.
     pub id: u64,
     /// The open file description.
     pub file: OwnedFd,
-    /// Kind of the file.
     pub kind: Kind,
     /// `FOPEN_*` flags with which an open of the handle is answered.
     pub open_flags: u32,
@@ -211,7 +204,6 @@ impl Handle {
         Opened { flags, ..self.opened() }
     }
 
-    /// Whether the file is a stream.
     pub fn is_stream(&self) -> bool {
         matches!(self.kind, Kind::Stream(_))
     }
@@ -269,7 +261,6 @@ impl Table {
     }
 }
 
-/// All open files.
 #[derive(Default)]
 pub struct Handles {
     table: Mutex<Table>,
@@ -394,7 +385,6 @@ impl Handles {
         is_open
     }
 
-    /// Number of handles.
     pub fn len(&self) -> usize {
         self.table.lock().handles.len()
     }
@@ -431,5 +421,20 @@ fn finish(mut table: MutexGuard<'_, Table>, which: Which) {
         if let (true, Some(call)) = (tell, &call) {
             call(id);
         }
+    }
+}
+
+/// A number made of the time of a file's last change and its length, when a host last opened a handle of it.
+#[derive(Default)]
+pub struct Stamp(AtomicI64);
+
+impl Stamp {
+    /// Looks at the file, and says whether it has changed. No server is asked.
+    pub fn renew(&self, file: BorrowedFd<'_>) -> bool {
+        let Ok(found) = linux::statx::statx_fd(file, libc::AT_STATX_DONT_SYNC) else { return false };
+        let time =
+            found.stx_ctime.tv_sec.wrapping_mul(1_000_000_000).wrapping_add(found.stx_ctime.tv_nsec.into());
+        let now = time ^ found.stx_size.reverse_bits() as i64;
+        self.0.swap(now, Ordering::Relaxed) != now
     }
 }

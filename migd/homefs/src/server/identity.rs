@@ -4,7 +4,7 @@
 //! could name any, so once the deputy is known, ids that are not the job's are replaced by the job's:
 //! a host can do at home what the job's user could, and no more.
 
-use linux::in_person::Person;
+use linux::as_user::UserIds;
 use linux::rights::Rights;
 use nix::errno::Errno;
 use parking_lot::RwLock;
@@ -31,12 +31,10 @@ pub struct Identity {
 }
 
 impl Identity {
-    /// An identity with these supplementary groups, and without a deputy.
     pub fn new(groups: Vec<u32>) -> Identity {
         Identity { state: RwLock::default(), groups }
     }
 
-    /// Sets the first deputy.
     pub fn set_deputy(&self, pid: i32) {
         let mut state = self.state.write();
         (state.deputy, state.family) = (Some(pid), vec![pid]);
@@ -69,7 +67,6 @@ impl Identity {
         self.state.read().rights.len() > 1
     }
 
-    /// Sets the deputies of the subtree.
     pub fn set_family(&self, pids: Vec<i32>) {
         self.state.write().family = pids;
     }
@@ -85,9 +82,9 @@ impl Identity {
     }
 
     /// The job's user.
-    pub fn person(&self) -> Person {
+    pub fn person(&self) -> UserIds {
         let state = self.state.read();
-        state.rights.first().map_or(Person { uid: 0, gid: 0 }, |first| first.person)
+        state.rights.first().map_or(UserIds { uid: 0, gid: 0 }, |first| first.person)
     }
 
     /// Whether a thread belongs to the job: to a deputy, or to a descendant of one.
@@ -111,7 +108,7 @@ impl Identity {
 
     /// The rights for a request that names these ids.
     fn rights(&self, uid: u32, gid: u32) -> Arc<Rights> {
-        let (person, all) = (Person { uid, gid }, &self.state.read().rights);
+        let (person, all) = (UserIds { uid, gid }, &self.state.read().rights);
         let found = all.iter().find(|known| known.person == person);
         match found.or_else(|| all.first().filter(|_| !all.iter().any(|known| known.may_be_anybody()))) {
             Some(known) => Arc::clone(known),
@@ -124,7 +121,7 @@ impl Identity {
 
     /// The ids to act under for a request that names these.
     pub fn squash(&self, uid: u32, gid: u32) -> (u32, u32) {
-        let Person { uid, gid } = self.rights(uid, gid).person;
+        let UserIds { uid, gid } = self.rights(uid, gid).person;
         (uid, gid)
     }
 
@@ -144,7 +141,7 @@ mod tests {
     use super::*;
 
     fn user(id: u32) -> Rights {
-        Rights { person: Person { uid: id, gid: id }, groups: vec![id + 50], capabilities: 0 }
+        Rights { person: UserIds { uid: id, gid: id }, groups: vec![id + 50], capabilities: 0 }
     }
 
     #[test]

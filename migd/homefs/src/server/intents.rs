@@ -2,8 +2,8 @@
 //!
 //! An OPEN names only a node, and several open files may have that. So a thread looks its handle up in the directory of handles first.
 
+use super::call::Call;
 use super::nodes::Node;
-use super::work::Call;
 use crate::server::devices::Found;
 use parking_lot::Mutex;
 use std::collections::BTreeMap;

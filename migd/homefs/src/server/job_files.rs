@@ -3,7 +3,7 @@
 use super::handles::{self, Handle, HandleKind, Kind, Position};
 use super::nodes::Key;
 use super::ops::token_dir;
-use super::{HomeView, Shared, loans, places};
+use super::{HomeView, Shared, places};
 use crate::proto::paths::token_path;
 use crate::proto::{OF_NODE, semaphore};
 use crate::streams;
@@ -182,8 +182,8 @@ impl HomeView {
         node.inspect(|node| self.shared.leases.recall(&self.shared, *node));
     }
 
-    /// Whether a guest has a lease of the kernel's.
-    pub fn has_leased(&self) -> bool {
+    /// Whether a guest has an fcntl(2) lease.
+    pub fn has_file_leases(&self) -> bool {
         self.shared.handles.regular().iter().any(|handle| linux::file_lock::is_leased(handle.file.as_fd()))
     }
 
@@ -278,9 +278,10 @@ impl HomeView {
         self.shared.leases.recall_all(&self.shared);
     }
 
-    /// Ends all handles at once, except for one that stays open on a host, and those of lent files.
+    /// Ends all handles at once, except for one that stays open on a host, and those of delegated files.
     pub fn release_but(&self, kept: Option<u64>) {
-        let kept = [kept.as_slice(), &loans::handles(&self.shared)].concat();
+        let delegated = self.shared.connections.all().into_iter().flat_map(|it| it.delegations.handles());
+        let kept: Vec<u64> = kept.iter().copied().chain(delegated).collect();
         self.release_unless(|handle| kept.contains(&handle.id));
     }
 

@@ -3,11 +3,11 @@
 //! Home allows write-behind only where it expects no failure. But others may fill the disk, and a disk may break. From then on:
 //!
 //! - Each write, fsync(2) and close(2) of the file gets the error.
-//! - Home makes no further change for the job, and passes on no word of it. So no rename replaces a good copy, and no input is
+//! - Home makes no further change for the job, and passes on none of its output. So no rename replaces a good copy, and no input is
 //!   removed. The job may still write to its standard error or a terminal, and remove the damaged file.
 //! - [`HomeView::has_lost_data`] tells the shepherd that the job must neither end with status 0, nor go on anywhere else.
 
-use super::work::Call;
+use super::call::Call;
 use super::{HomeView, Shared};
 use crate::proto::Purpose;
 use crate::proto::fuse::{Answer, OpenIn, Request, op};
@@ -23,7 +23,6 @@ type Listener = Box<dyn Fn(&Path, Errno) + Send + Sync>;
 /// Device and inode number.
 type FileId = (u64, u64);
 
-/// The losses of a job.
 #[derive(Default)]
 pub struct LostData {
     /// The job's standard error, and who is told of each file.

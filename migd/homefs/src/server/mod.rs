@@ -2,14 +2,13 @@
 //!
 //! | part | what |
 //! |---|---|
-//! | `work`, `ops/` | a request from its arrival to its reply, and the operations |
+//! | `work`, `call`, `ops/` | a request from its arrival to its reply, and the operations |
 //! | `leases/` | the watches on which leases rest, and the versions of contents |
 //! | `lost_data` | what follows when a write fails that a guest takes for done |
-//! | `nodes`, `fd_cache`, `handles`, `devices`, `connections` | the tables |
+//! | `nodes/`, `handles`, `devices`, `connections` | the tables |
 //! | `job_files`, `intents`, `positions`, `mapped`, `sockets` | open files that a job takes along |
 //! | `places`, `moved` | folders that guests hold, and their renames |
-//! | `loans` | installed files that a host reads from its own disk |
-//! | `removed` | files without a name that a host only remembers |
+//! | `delegations` | installed files that a host reads from its own disk |
 //! | `journal/` | changes since a checkpoint, which can be taken back |
 //! | `thread`, `identity` | worker threads, and the user that each acts for |
 //!
@@ -17,19 +16,19 @@
 //!
 //! # Order of locks
 //!
-//! `journal` → `leases` → `connections` → `loans`, `pipe_room` → `nodes` → `fd_cache`. No lock is taken under any of the others, except
+//! `journal` → `leases` → `connections` → `delegations`, `pipe_room` → `nodes` → `fd_cache`. No lock is taken under any of the others, except
 //! for a handle's position, under which its file is read or written. No file is opened for a guest under `leases`.
 
+pub(crate) mod call;
 pub(crate) mod connections;
+mod delegations;
 pub(crate) mod devices;
-mod fd_cache;
 pub(crate) mod handles;
 mod identity;
 mod intents;
 mod job_files;
 pub(crate) mod journal;
 pub(crate) mod leases;
-mod loans;
 mod lost_data;
 mod mapped;
 mod moved;
@@ -37,33 +36,36 @@ pub(crate) mod nodes;
 mod ops;
 mod places;
 mod positions;
-mod removed;
 mod sockets;
 pub(crate) mod thread;
-pub(crate) mod work;
+mod work;
 
+pub use self::delegations::is_installed;
 pub use self::handles::HandleKind;
 pub use self::job_files::HandleHold;
-pub use self::loans::is_installed;
+pub use self::journal::Journaling;
 pub use self::sockets::{StandIns, socket_root};
 pub use self::work::Work;
 
 use self::connections::{Connection, Connections};
 use self::devices::Devices;
-use self::fd_cache::Keeper;
 use self::handles::Handles;
 use self::identity::Identity;
 use self::leases::Leases;
-use self::nodes::Nodes;
-use self::thread::Pool;
+use self::nodes::fd_cache::FdCache;
+use self::nodes::{Nodes, removed};
+use self::thread::{Pool, Thread};
 use crate::proto::fuse::{Answer, Request, op};
-use crate::proto::{self, Purpose, ToHome, Wire, paths};
+use crate::proto::{self, Purpose, ToHome, ToHost, Wire, paths};
 use crate::streams;
+use checkpoint::series::journal::{FileId, Journal, Undone};
 use linux::proc::status::Status;
 use linux::rights::Rights;
+use linux::rights::assume_own;
 use linux::thread_kick;
 use nix::fcntl::OFlag;
 use nix::sys::stat::Mode;
+use std::collections::HashSet;
 use std::io;
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 use std::path::PathBuf;
@@ -96,7 +98,7 @@ pub(crate) struct Shared {
     last_removal: removed::LastRemoval,
     mapped: mapped::Mapped,
     stand_ins: OnceLock<Arc<dyn StandIns>>,
-    journal: journal::Keeper,
+    pub journal: Journaling,
 }
 
 /// Home's end of one job's file system, whichever host the job is on.
@@ -111,7 +113,7 @@ impl HomeView {
     /// Raises this process' limit of open descriptors, since each node holds one. Must run as root, to act for others.
     pub fn new(root: OwnedFd, groups: Vec<u32>, token: [u8; 16]) -> io::Result<Arc<HomeView>> {
         thread_kick::prepare()?;
-        let keeper = Keeper::new(crate::allow_descriptors()?);
+        let fd_cache = FdCache::new(crate::allow_descriptors()?);
         let flags = OFlag::O_PATH | OFlag::O_DIRECTORY | OFlag::O_CLOEXEC;
         let devices = Devices::default();
         let found = devices.find(root.as_fd())?;
@@ -119,7 +121,7 @@ impl HomeView {
             descriptors: nix::fcntl::open("/proc/self/fd", flags, Mode::empty())?,
             token,
             token_name: paths::token_name(&token),
-            nodes: Nodes::new(root, &found, keeper),
+            nodes: Nodes::new(root, &found, fd_cache),
             devices,
             handles: Handles::default(),
             identity: Identity::new(groups),
@@ -177,6 +179,25 @@ impl HomeView {
         }
     }
 
+    /// The journal of what guests change.
+    pub fn journal(&self) -> &Journaling {
+        &self.shared.journal
+    }
+
+    /// Takes changes back. `wanted`: files that are to be in [`Undone::made_again`] if they were removed.
+    pub fn undo(&self, journal: Journal, wanted: HashSet<FileId>) -> io::Result<Undone> {
+        let work = || {
+            let mut thread = Thread::new()?;
+            thread.umask(0);
+            journal.undo(wanted, &mut |person| match person {
+                Some((uid, gid)) => self.shared.identity.assume(uid, gid).expect("they have served before"),
+                None => assume_own(),
+            })
+        };
+        // The thread changes its ids.
+        linux::threads::aside("undo", work)?
+    }
+
     /// Adds a host, whose frames come by [`HomeView::deliver`] with the number returned.
     pub fn connect(&self, wire: Arc<dyn Wire>) -> u64 {
         self.shared.connections.add(wire)
@@ -223,7 +244,12 @@ impl HomeView {
                 shared.places.set_directory(thread, node.and_then(open));
             }
             (ToHome::Looked, _) => shared.moves.looked(),
-            (ToHome::DeclineLoan(node), _) => loans::declined(shared, &connection, node),
+            (ToHome::DeclineDelegation(node), _) => {
+                for (node, delegation) in connection.delegations.take(node) {
+                    shared.close(&connection, delegation.handle);
+                    shared.forget(connection.id, node, 1);
+                }
+            }
         }
         None
     }
@@ -233,7 +259,7 @@ impl HomeView {
     pub fn disconnect(&self, connection: u64) {
         let shared = &self.shared;
         let Some(removed) = shared.connections.remove(connection) else { return };
-        removed.loans.end();
+        removed.delegations.take(None);
         shared.streams.cancel_waits(|of| of == connection);
         shared.intents.forget_connection(connection);
         shared.places.stop_leading(connection);
@@ -271,12 +297,12 @@ impl HomeView {
 
     /// Keeps about `limit` descriptors of nodes open, instead of half of those that the process may have.
     pub fn set_descriptor_limit(&self, limit: usize) {
-        self.shared.nodes.keeper.set_limit(limit);
+        self.shared.nodes.fd_cache.set_limit(limit);
     }
 
     /// Number of nodes' descriptors that are open.
     pub fn descriptors(&self) -> usize {
-        self.shared.nodes.keeper.open()
+        self.shared.nodes.fd_cache.open()
     }
 
     /// Numbers of nodes and of handles that are held.
@@ -309,7 +335,11 @@ fn attend(shared: &std::sync::Weak<Shared>, events: &leases::Events) {
         shared.leases.tell(&shared);
         if last.elapsed() >= TURN {
             (turns, last) = (turns + 1, Instant::now());
-            loans::attend(&shared);
+            for connection in shared.connections.all() {
+                if let Some(node) = connection.delegations.wanted() {
+                    connection.send(&ToHost::DelegationWanted(node));
+                }
+            }
             removed::free(&shared, turns);
             shared.leases.find_silent_changes(&shared, turns);
         }
@@ -348,7 +378,7 @@ impl Shared {
 }
 
 /// A descriptor's name in `/proc/self/fd`. It holds the descriptor: another thread may close that of a node which nobody holds
-/// ([`fd_cache`]), and its number then leads to any other file.
+/// ([`nodes::fd_cache`]), and its number then leads to any other file.
 struct Number<F> {
     name: String,
     _held: F,

@@ -145,7 +145,6 @@ impl Moves {
         let _ = self.changed.write(1);
     }
 
-    /// Ends the thread.
     pub fn stop(&self) {
         self.closed.store(true, Ordering::SeqCst);
         let _ = self.changed.write(1);

@@ -9,11 +9,10 @@
 //! A directory without a place below the root is opened below the directory of handles: one that is outside of the
 //! root, or on a file system that was unmounted.
 
+use super::call::Call;
 use super::devices::Found;
 use super::handles::Kind;
 use super::nodes::{Body, Key, Node};
-use super::ops::lookups::enter_file;
-use super::work::Call;
 use super::{Shared, number};
 use crate::proto::fuse::{Answer, ROOT_ID};
 use crate::proto::paths::Goal;
@@ -129,31 +128,6 @@ pub(super) fn works_where_shown(shared: &Shared, thread: i32) -> bool {
     let shown = shared.places.shown.lock().get(&thread).copied();
     let now = || Some(identity(&shared.devices.find(own_directory(thread).ok()?.as_fd()).ok()?));
     shown.is_some() && shown == now()
-}
-
-/// The place at which hosts last found a directory: the number of the directory above it, and its name there.
-#[derive(Debug, Default)]
-pub struct Known(Mutex<Option<(u64, Vec<u8>)>>);
-
-impl Known {
-    /// Records that a host has found the directory at this place.
-    pub fn learn(&self, above: u64, name: &[u8]) {
-        let mut known = self.0.lock();
-        if known.as_ref().is_none_or(|(old, was)| *old != above || was != name) {
-            *known = Some((above, name.to_vec()));
-        }
-    }
-
-    /// Forgets the place, since the host's kernel has dropped the name.
-    pub fn forget(&self) {
-        *self.0.lock() = None;
-    }
-
-    /// Whether hosts last found the directory at this place.
-    pub fn is(&self, above: u64, name: &[u8]) -> bool {
-        let known = self.0.lock();
-        known.as_ref().is_some_and(|(old, was)| *old == above && was == name)
-    }
 }
 
 /// Records the new name of a file at home, if hosts know the file.
@@ -406,7 +380,7 @@ pub(super) fn step(call: &Call<'_>, parent: u64, name: &[u8]) -> Answer<Option<E
         return Ok(None);
     };
     assume_own();
-    let entry = enter_file(call, &step.file)?;
+    let entry = call.enter_file(&step.file)?;
     call.shared.nodes.get(entry.node)?.place.learn(parent, name);
     Ok(Some(entry))
 }

@@ -7,8 +7,7 @@
 //! socket in a made-up root ([`socket_root`]). Every name in it is a folder, down to the depth of the socket's path, and the
 //! file that is "made" there is the old one.
 
-use super::ops::{lookups, token_dir};
-use super::work::Call;
+use super::call::Call;
 use crate::proto::fuse::{Answer, ROOT_ID, op};
 use crate::proto::paths::in_token_dir;
 use crate::proto::{Entry, Outcome};
@@ -60,11 +59,11 @@ pub(super) fn answer(call: &Call<'_>) -> Answer<Outcome> {
         _ if call.header.uid != 0 => Err(Errno::EACCES),
         op::ACCESS => Ok(Outcome::Bytes),
         op::LOOKUP if node & 0xff != 0 => {
-            Ok(Outcome::Entry(Entry { node: node - 1, stat: token_dir::stat(call.shared)? }))
+            Ok(Outcome::Entry(Entry { node: node - 1, stat: call.stat_of_token_dir()? }))
         }
         op::MKNOD => {
             let file = call.shared.stand_ins.get().and_then(|all| all.file((node >> 8) as u32));
-            lookups::enter_file(call, file.ok_or(Errno::ENXIO)?).map(Outcome::Entry)
+            call.enter_file(file.ok_or(Errno::ENXIO)?).map(Outcome::Entry)
         }
         _ => Err(Errno::ENOENT),
     }

@@ -59,7 +59,6 @@ impl Payload {
     }
 }
 
-/// A worker thread.
 pub struct Thread {
     /// The bytes of the reply that the thread is making.
     pub payload: Payload,
@@ -136,7 +135,6 @@ pub struct Wait {
 }
 
 impl Wait {
-    /// Whether the request has been cancelled.
     pub fn is_cancelled(&self) -> bool {
         self.cancelled.load(Ordering::SeqCst)
     }

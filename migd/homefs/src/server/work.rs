@@ -1,12 +1,12 @@
-//! A request from its arrival to its reply.
+//! Takes a request in, and gives it to its operation.
 
+use super::call::{Call, Done};
 use super::connections::Connection;
 use super::ops::{attributes, create, directories, files, lookups, names, transfers};
 use super::thread::{Thread, Wait};
 use super::{Shared, journal, lost_data, sockets};
-use crate::lease::Lease;
-use crate::proto::fuse::{Answer, InHeader, ROOT_ID, Request, op};
-use crate::proto::{Fact, Hints, Outcome, Purpose, Reply, TOKEN_DIR_ID, ToHost, semaphore};
+use crate::proto::fuse::{Answer, InHeader, Request, op};
+use crate::proto::{Hints, Outcome, Purpose, Reply, ToHost, semaphore};
 use crate::streams;
 use linux::rights::assume_own;
 use nix::errno::Errno;
@@ -23,26 +23,6 @@ pub struct Work {
     hints: Hints,
     wait: Option<Arc<Wait>>,
     _counted: Arc<()>,
-}
-
-/// A request that is being done.
-pub(crate) struct Call<'a> {
-    pub shared: &'a Arc<Shared>,
-    pub connection: &'a Arc<Connection>,
-    pub thread: &'a mut Thread,
-    pub header: InHeader,
-    pub hints: &'a Hints,
-    pub wait: Option<Arc<Wait>>,
-    /// What has been found, with the leases that began before.
-    pub facts: Vec<(Option<Lease>, Fact)>,
-}
-
-/// The result of an operation that has not failed.
-#[allow(clippy::large_enum_variant, reason = "it is only returned, and nearly always large")]
-pub(crate) enum Done {
-    Now(Outcome),
-    /// Another thread goes on with the request, and will reply.
-    Later,
 }
 
 impl Work {
@@ -131,48 +111,6 @@ fn refuse(shared: &Shared, connection: &Connection, unique: u64) {
 }
 
 impl Call<'_> {
-    /// Acts for the caller from here on.
-    pub fn assume(&self) -> Answer<()> {
-        self.shared.identity.assume(self.header.uid, self.header.gid)
-    }
-
-    /// The node that the request is about.
-    pub fn node(&self) -> Answer<Arc<super::nodes::Node>> {
-        self.shared.nodes.get(self.header.nodeid)
-    }
-
-    /// Whether the caller is being [led](super::places) to a folder, past all rights. Nothing is leased on that way.
-    pub fn is_led(&self) -> bool {
-        self.shared.places.leads(self.connection.id, self.header.pid)
-    }
-
-    /// Adds a fact that is of use only under its lease.
-    pub fn add_leased(&mut self, lease: Option<Lease>, fact: Fact) {
-        self.facts.extend(lease.map(|lease| (Some(lease), fact)));
-    }
-
-    /// Sends the reply.
-    pub fn reply(self, result: Answer<Outcome>) {
-        let Call { shared, connection, header, .. } = self;
-        if self.wait.is_some() {
-            shared.streams.end_wait(connection.id, header.unique);
-        }
-        shared.nodes.keep_few_descriptors();
-        shared.nodes.close_brief(header.nodeid);
-        // The look for which replies wait begins in the root, before its thread is led.
-        let begins_look = matches!(&result, Ok(Outcome::FixedEntry(entry)) if entry.node == TOKEN_DIR_ID)
-            || (header.opcode, header.nodeid) == (op::ACCESS, ROOT_ID);
-        if tells_of_home(header.opcode) && !begins_look && !self.is_led() {
-            shared.moves.settle();
-        }
-        // An errno that nix does not know is 0, which would mean success.
-        let result =
-            result.map_err(|errno| if errno == Errno::UnknownErrno { libc::EIO } else { errno as i32 });
-        let payload = if matches!(result, Ok(Outcome::Bytes)) { self.thread.payload.bytes() } else { &[] };
-        let reply = Reply { unique: header.unique, recalls: Vec::new(), facts: self.facts, result };
-        shared.leases.reply(shared, connection, reply, payload, self.hints.purpose != Purpose::WriteBehind);
-    }
-
     /// Runs a request. Where a file system lets only one user in, the requests of this user are made as that user in every respect.
     fn run_as_let_in(&mut self, request: Request<'_>) -> Answer<Done> {
         let only = self.node().ok().and_then(|node| node.device?.only);
@@ -198,7 +136,7 @@ impl Call<'_> {
             self.header.opcode == op::UNLINK && noting.as_mut().and_then(|it| it.remove_aside()).is_some();
         let done = if is_removed { Ok(Done::Now(Outcome::Bytes)) } else { self.dispatch(request) };
         noting.into_iter().for_each(|noting| noting.after(done.is_ok()));
-        lookups::read_ahead(self);
+        lookups::prefetch(self);
         done
     }
 
@@ -244,10 +182,4 @@ impl Call<'_> {
         }
         .map(Done::Now)
     }
-}
-
-/// Whether the reply can tell a guest of a change that somebody has made at home. Requests during which the guest's kernel holds a
-/// directory are not among them: nobody can look up another name in that directory meanwhile.
-fn tells_of_home(opcode: u32) -> bool {
-    matches!(opcode, op::LOOKUP | op::GETATTR | op::OPEN | op::READ | op::READDIR | op::ACCESS)
 }

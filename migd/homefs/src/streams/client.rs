@@ -1,6 +1,6 @@
 //! A host's side of reads and writes of streams.
 
-use super::ends::{self, Coming};
+use super::ends::{self, PendingSignals};
 use super::readiness::Readiness;
 use crate::client::answer_read;
 use crate::client::call::Call;
@@ -13,7 +13,7 @@ use nix::sys::signal::Signal;
 
 #[derive(Default)]
 pub struct Streams {
-    pub signals: Coming,
+    pub signals: PendingSignals,
     pub readiness: Readiness,
 }
 

@@ -5,8 +5,8 @@
 //! shepherd's. So the end waits until each deputy has been seen asleep while the shepherd holds no signal.
 
 use crate::client::HostView;
-use crate::client::threads::is_stopped_by_others;
-use crate::server::work::Call;
+use crate::client::hold::is_stopped_by_others;
+use crate::server::call::Call;
 use parking_lot::Mutex;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
@@ -54,9 +54,9 @@ pub(super) fn await_signals(call: &Call<'_>) {
 
 /// The number of signals from home that the guests of a host have yet to get.
 #[derive(Default)]
-pub struct Coming(AtomicUsize);
+pub struct PendingSignals(AtomicUsize);
 
-impl Coming {
+impl PendingSignals {
     pub fn comes(&self) {
         self.0.fetch_add(1, Ordering::SeqCst);
     }

@@ -13,9 +13,7 @@ use nix::unistd::Pid;
 /// Access to a terminal that the deputy's group wants.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Wants {
-    /// Read.
     Input,
-    /// Write.
     Output,
 }
 

@@ -3,7 +3,7 @@
 //! Home tells with the answer to a write how much surely fits into the pipe after it. Others may fill the pipe all the same. The
 //! pipe is then made larger for a while, as bytes that wait for room could be overtaken by later ones of the same job.
 //!
-//! When the last reader has gone, the host hears of it before any later word of home's. So a guest that can know of that gets
+//! When the last reader has gone, the host hears of it before any later message from home. So a guest that can know of that gets
 //! its `SIGPIPE`. A write that was on its way by then counts as one that came just in time.
 
 use crate::proto::fuse::Answer;

@@ -1,8 +1,8 @@
 //! The readiness of home's streams, as home has last told it.
 //!
 //! poll(2) and select(2) ask about each of their descriptors, before and after they wait. So a loop that has an idle standard input
-//! among its own pipes would wait for home in each turn. A reply is given again until home's next word, or until a guest uses a
-//! stream. Home is always asked to tell of the next change, which is such a word.
+//! among its own pipes would wait for home in each turn. A reply is given again until home's next message, or until a guest uses a
+//! stream. Home is always asked to tell of the next change, which is such a message.
 
 use crate::client::call::Call;
 use crate::proto::Hints;
@@ -18,7 +18,7 @@ const MOST: usize = 256;
 /// The time for which a reply serves at most. Home does not tell when another reader has emptied a stream.
 const LASTS: Duration = Duration::from_millis(10);
 
-struct Told {
+struct CachedPoll {
     events: NumberOut,
     /// The era before the question, and the time of the reply.
     since: (u64, Instant),
@@ -26,7 +26,7 @@ struct Told {
 
 #[derive(Default)]
 pub struct Readiness {
-    polls: Mutex<HashMap<PollIn, Told>>,
+    polls: Mutex<HashMap<PollIn, CachedPoll>>,
     /// A number that grows whenever a guest may know of a change.
     era: AtomicU64,
 }
@@ -57,7 +57,7 @@ pub fn poll(call: &Call<'_>) -> Answer<()> {
     if polls.len() >= MOST {
         polls.clear();
     }
-    polls.insert(question, Told { events, since: (era, Instant::now()) });
+    polls.insert(question, CachedPoll { events, since: (era, Instant::now()) });
     drop(polls);
     call.answer(events.as_bytes())
 }

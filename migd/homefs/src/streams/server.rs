@@ -14,12 +14,12 @@ use crate::proto::fuse::{
 };
 use crate::proto::{Hints, Outcome, Purpose, Room, ToHost, Written, encode_dev};
 use crate::server::Shared;
+use crate::server::call::{Call, Done};
 use crate::server::devices::Found;
 use crate::server::handles::{Handle, Kind};
 use crate::server::journal::Pass;
 use crate::server::nodes::{Node, NodeFd};
 use crate::server::thread::{Pool, Thread, Wait, Work};
-use crate::server::work::{Call, Done};
 use foldhash::HashMap;
 use parking_lot::Mutex;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
@@ -98,7 +98,6 @@ impl Streams {
         waits.into_iter().filter(|wait| wait.cancel()).for_each(|wait| self.poller.keep_kicking(wait));
     }
 
-    /// Ends the threads.
     pub fn close(&self) {
         self.waiters.close();
         self.poller.close();
@@ -423,7 +422,7 @@ fn try_read(call: &mut Call<'_>, handle: &Handle, size: usize) -> Answer<()> {
     let (shared, room, pipe) =
         (call.shared, call.thread.payload.room(size), handle.stream().and_then(|stream| stream.pipe));
     let got = attempt(shared, handle, PollFlags::POLLIN, |fd, flags, _| {
-        shared.pass(pipe, fd, Pass::Read(room), flags)
+        shared.journal.pass(pipe, fd, Pass::Read(room), flags)
     })?;
     call.thread.payload.advance(got);
     if got == 0 {
@@ -440,7 +439,7 @@ fn try_write(call: &Call<'_>, handle: &Handle, data: &[u8]) -> Answer<usize> {
     let pipe = handle.stream().and_then(|stream| stream.pipe);
     attempt(shared, handle, PollFlags::POLLOUT, |fd, flags, never_waits| {
         let most = if never_waits { data.len() } else { data.len().min(SAFE_WRITE) };
-        shared.pass(pipe, fd, Pass::Write(&data[..most]), flags)
+        shared.journal.pass(pipe, fd, Pass::Write(&data[..most]), flags)
     })
 }
 

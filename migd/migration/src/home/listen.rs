@@ -9,15 +9,17 @@
 //! | an order of the daemon | waits: there is one move at a time | waits |
 //! | anything else: signals, ends, closed files | is handled | is handled after the move |
 
-use super::{Event, Home, MoveError};
-use crate::commit::HomeEvent;
-use crate::messages::session::{SendFigures, Step, StepKind, ToHome};
-use crate::sandbox::HouseEvent;
+use super::Home;
+use crate::error::MoveError;
+use crate::job::Event;
+use crate::transfer::commit::HomeEvent;
 use std::time::{Duration, Instant};
+use wire::control;
+use wire::session::{SendFigures, Step, StepKind, ToHome};
 
 /// The parties of a move that are on other nodes, by the numbers of their connections.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Parties {
+pub struct Parties {
     pub epoch: u64,
     pub source: Option<u64>,
     pub target: Option<u64>,
@@ -25,7 +27,7 @@ pub(super) struct Parties {
 }
 
 /// An event that another node has caused, and what came with it.
-pub(super) struct Heard {
+pub struct Heard {
     pub event: HomeEvent,
     pub error: Option<MoveError>,
     pub figures: Option<SendFigures>,
@@ -67,36 +69,36 @@ impl Home {
     /// Waits until one of the parties is heard, or until the deadline. Once the commit has been sent, only the
     /// target's answer or a lost link ends the wait: a target that runs changes files here, and the source must not do
     /// the same work again.
-    pub(super) fn hear(&mut self, parties: Parties, deadline: Option<Instant>) -> Heard {
+    pub fn hear(&mut self, parties: Parties, deadline: Option<Instant>) -> Heard {
         loop {
             if let Some(heard) = self.listen(parties) {
                 return heard;
             }
-            if let Err(error) = self.limit.check() {
+            if let Err(error) = self.moves.limit.check() {
                 return Heard::failed(HomeEvent::TimedOut, error);
             }
-            let is_decided = parties.target.is_some() && self.limit.is_committed();
+            let is_decided = parties.target.is_some() && self.moves.limit.is_committed();
             if deadline.is_some_and(|deadline| Instant::now() >= deadline) && !is_decided {
                 let error = MoveError::Node("the other node did not answer in time".into());
                 return Heard::failed(HomeEvent::TimedOut, error);
             }
             let until = Instant::now() + Duration::from_millis(100);
-            if let Err(error) = self.inbox.wait(until, &[]) {
+            if let Err(error) = self.job.inbox.wait(until, &[]) {
                 return Heard::failed(HomeEvent::TimedOut, MoveError::failed(error));
             }
         }
     }
 
     /// Does without waiting what there is to do, by the module's table.
-    pub(super) fn listen(&mut self, parties: Parties) -> Option<Heard> {
+    pub fn listen(&mut self, parties: Parties) -> Option<Heard> {
         while let Some(event) = self.next_event(parties) {
             match event {
                 Event::Message(from, ToHome::Move(Step { epoch, kind: StepKind::Backlog(part) }))
                     if (epoch, Some(from)) == (parties.epoch, parties.source) =>
                 {
-                    match self.backlog.last_mut().filter(|_| !part.is_empty()) {
+                    match self.moves.backlog.last_mut().filter(|_| !part.is_empty()) {
                         Some(last) => last.extend(part),
-                        None => self.backlog.push(part),
+                        None => self.moves.backlog.push(part),
                     }
                 }
                 Event::Message(from, ToHome::Move(step)) => {
@@ -104,7 +106,7 @@ impl Home {
                         (step.epoch == parties.epoch).then(|| parties.hear(from, step.kind)).flatten();
                     match heard {
                         Some(heard)
-                            if heard.event == HomeEvent::SourceFailed && self.all_have_ended(from) =>
+                            if heard.event == HomeEvent::SourceFailed && self.job.all_have_ended(from) =>
                         {
                             return Some(Heard::failed(HomeEvent::SourceLost, MoveError::Ended));
                         }
@@ -116,25 +118,26 @@ impl Home {
                     return Some(Heard::failed(HomeEvent::TargetLost, link_lost(&why)));
                 }
                 Event::Lost(from, why) if Some(from) == parties.source => {
-                    let error = if self.all_have_ended(from) { MoveError::Ended } else { link_lost(&why) };
+                    let error =
+                        if self.job.all_have_ended(from) { MoveError::Ended } else { link_lost(&why) };
                     // The only copy of the processes may have been there.
                     match parties.are_frozen {
-                        true => self.put_off.push_back(Event::Lost(from, why)),
+                        true => self.job.put_off.push_back(Event::Lost(from, why)),
                         false => _ = self.handle(Event::Lost(from, why)),
                     }
                     return Some(Heard::failed(HomeEvent::SourceLost, error));
                 }
                 // The host has told its guest to ask again. No guest waits for question 0.
                 Event::Message(_, ToHome::Ask { id: 1.., question, .. })
-                    if parties.are_frozen && question.needs_deputy() => {}
+                    if parties.are_frozen && question.traits.needs_deputy => {}
                 Event::Message(from, ToHome::Ask { pid, id, question }) => {
                     self.answer(from, pid, id, question)
                 }
                 Event::Message(_, ToHome::Used { cpu_ms }) => {
-                    self.control.send(&crate::messages::control::HomeEvent::Used { cpu_ms });
+                    self.job.daemon.send(&control::HomeEvent::Used { cpu_ms });
                 }
                 event if parties.are_frozen || matches!(event, Event::Order(_)) => {
-                    self.put_off.push_back(event)
+                    self.job.put_off.push_back(event)
                 }
                 event => {
                     if let Some(heard) = ended(self.handle(event)) {
@@ -149,21 +152,15 @@ impl Home {
     /// The next event, without waiting. While the processes are served, that includes events that were put off before.
     fn next_event(&mut self, parties: Parties) -> Option<Event> {
         let is_due = |event: &Event| !parties.are_frozen && !matches!(event, Event::Order(_));
-        match self.put_off.iter().position(is_due) {
-            Some(at) => self.put_off.remove(at),
-            None => self.inbox.pop(),
+        match self.job.put_off.iter().position(is_due) {
+            Some(at) => self.job.put_off.remove(at),
+            None => self.job.inbox.pop(),
         }
     }
 
     /// Finds out why nothing could be told to a source. Its guests may have ended, which a host reports
     /// before it ends itself.
-    pub(super) fn why_lost(
-        &mut self,
-        epoch: u64,
-        source: u64,
-        are_frozen: bool,
-        error: MoveError,
-    ) -> MoveError {
+    pub fn why_lost(&mut self, epoch: u64, source: u64, are_frozen: bool, error: MoveError) -> MoveError {
         const LAST_WORDS: Duration = Duration::from_secs(2);
         let parties = Parties { epoch, source: Some(source), target: None, are_frozen };
         let heard = self.hear(parties, Some(Instant::now() + LAST_WORDS));
@@ -173,35 +170,15 @@ impl Home {
         }
     }
 
-    /// Listens for the target's own reason when the source could not send. Processes that stand do not wait for that.
-    pub(super) fn reason_of_target(
-        &mut self,
-        parties: Parties,
-        error: &MoveError,
-        stand: bool,
-    ) -> Option<Heard> {
-        if !matches!(error, MoveError::Failed(_)) || self.limit.check().is_err() {
+    /// Listens for the target's own reason when the source could not send. Processes that are frozen do not wait for that.
+    pub fn reason_of_target(&mut self, parties: Parties, error: &MoveError, stand: bool) -> Option<Heard> {
+        if !matches!(error, MoveError::Failed(_)) || self.moves.limit.check().is_err() {
             return None;
         }
         let limit = Duration::from_millis(if stand { 0 } else { 500 });
         let heard =
             self.hear(Parties { source: None, are_frozen: true, ..parties }, Some(Instant::now() + limit));
         matches!(heard.event, HomeEvent::TargetFailed | HomeEvent::TargetLost).then_some(heard)
-    }
-
-    /// Whether a host has reported the ends of all guests. It closes its link after that.
-    fn all_have_ended(&self, host: u64) -> bool {
-        !self.pids.is_empty() && self.pids.iter().all(|&pid| self.has_ended_at(host, pid))
-    }
-
-    /// Whether a host has reported the end of a guest during the freeze.
-    pub(super) fn has_ended_at(&self, host: u64, pid: i32) -> bool {
-        self.put_off.iter().any(|event| match event {
-            Event::Message(from, ToHome::Event(HouseEvent::Ended { pid: ended, .. })) => {
-                (*from, *ended) == (host, pid)
-            }
-            _ => false,
-        })
     }
 }
 
@@ -210,7 +187,7 @@ fn link_lost(why: &str) -> MoveError {
 }
 
 /// The end of a move whose shepherd has finished its work, or has failed. `None`: the move goes on.
-fn ended(is_done: anyhow::Result<bool>) -> Option<Heard> {
+pub fn ended(is_done: anyhow::Result<bool>) -> Option<Heard> {
     match is_done {
         Ok(false) => None,
         Ok(true) => Some(Heard::failed(HomeEvent::SourceLost, MoveError::Ended)),

@@ -10,14 +10,16 @@
 //! | the guests have all of their memory | is told to home | is told to home when they run |
 //! | anything else | is handled | is dropped |
 
-use super::{Event, Host};
-use crate::messages::session::{StepKind, ToHost};
+use super::Host;
+use crate::stay::Event;
 use std::io;
+use std::sync::mpsc::{Receiver, RecvTimeoutError};
 use std::time::{Duration, Instant};
+use wire::session::{StepKind, ToHost};
 
 /// Why a step of home's does not come.
 #[derive(Debug, thiserror::Error)]
-pub(super) enum NoStep {
+pub enum NoStep {
     /// Home has called the move off.
     #[error("{0}")]
     CalledOff(String),
@@ -35,7 +37,7 @@ pub(super) enum NoStep {
 
 impl Host {
     /// Waits for home's next step of `epoch`. Without a deadline, waits for as long as home is there.
-    pub(super) fn await_step<T>(
+    pub fn await_step<T>(
         &mut self,
         epoch: u64,
         deadline: Option<Instant>,
@@ -53,20 +55,20 @@ impl Host {
                         }
                     }
                     Event::Lost(why) => {
-                        self.wiring.sender.push(Event::Lost(why.clone()));
+                        self.stay.sender.push(Event::Lost(why.clone()));
                         return Err(NoStep::HomeLost(why));
                     }
                     // A process that needs its deputy asks again.
                     Event::WantsDeputies
                     | Event::Continues
-                    | Event::WantsBoard { .. }
-                    | Event::Segment(_) => {}
-                    Event::Message(signal @ ToHost::Kill { .. }) => self.take_signal(signal),
-                    Event::Message(ToHost::AskStops(number)) => self.ask_stops(number),
-                    Event::Message(ToHost::HaveDeputies { pids }) => self.new_deputies.extend(pids),
+                    | Event::WantsStatCache { .. }
+                    | Event::FrozenCall(_) => {}
+                    Event::Message(signal @ ToHost::Kill { .. }) => self.guests.take_signal(signal),
+                    Event::Message(ToHost::AskStops(number)) => self.guests.ask_stops(number),
+                    Event::Message(ToHost::HaveDeputies { pids }) => self.guests.new_deputies.extend(pids),
                     Event::Message(_) => {}
                     Event::Order(_) => {}
-                    Event::Pulled(pulled) => self.pulled = Some(pulled),
+                    Event::Pulled(pulled) => self.arrival.pulled = Some(pulled),
                 }
             }
             if deadline.is_some_and(|deadline| Instant::now() >= deadline) {
@@ -77,7 +79,7 @@ impl Host {
     }
 
     /// Does the work of the main loop between two parts of a round.
-    pub(super) fn attend_while_copying(&mut self) -> io::Result<()> {
+    pub fn attend_while_copying(&mut self) -> io::Result<()> {
         let given_up = |why: &str| Err(io::Error::other(why.to_string()));
         while let Some(event) = self.inbox.pop() {
             match event {
@@ -90,12 +92,20 @@ impl Host {
             }
         }
         self.attend_silence();
-        let gone = self.attend_house().map_err(io::Error::other)?;
+        let gone = self.attend_sandbox().map_err(io::Error::other)?;
         self.attend_ends();
         self.tell_stat();
-        match gone.is_some() || self.guests.is_empty() {
+        match gone.is_some() || self.guests.known.is_empty() {
             true => given_up("the guests have ended"),
             false => Ok(()),
         }
+    }
+
+    /// Serves the guests until the channel `work` is closed.
+    pub fn attend_until_closed(&mut self, work: &Receiver<()>) -> io::Result<()> {
+        while work.recv_timeout(Duration::from_millis(2)) == Err(RecvTimeoutError::Timeout) {
+            self.attend_while_copying()?;
+        }
+        Ok(())
     }
 }

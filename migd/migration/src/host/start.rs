@@ -1,39 +1,35 @@
 //! The start of a host shepherd, and its end.
 
-use super::wiring::{Sink, Wiring};
-use super::{Event, Host, HostArgs, SESSION_FD, SILENCE_LIMIT, objects, receive};
-use crate::commit::{Source, Target};
+use super::hooks::Shared;
+use super::moves::receive;
+use super::sink::Sink;
+use super::{Host, HostArgs, SESSION_FD, SILENCE_LIMIT};
 use crate::inbox::Inbox;
-use crate::messages::control::HostEvent;
-use crate::messages::control_socket::ControlServer;
-use crate::room::Room;
-use crate::transport::link::Link;
-use crate::transport::page_streams::arrivals::{self, Lanes};
-use api::move_options::Manner;
-use checkpoint::image::MmImage;
-use checkpoint::tracee::Pause;
+use crate::stay::home_link::HomeLink;
+use crate::stay::{Event, Stay};
 use cluster_key::ClusterKey;
 use linux::wait;
+use machine::files;
 use nix::fcntl::{FcntlArg, FdFlag, fcntl};
-use parking_lot::Mutex;
-use std::collections::HashMap;
 use std::io;
 use std::os::fd::OwnedFd;
-use std::sync::atomic::{AtomicBool, AtomicI32};
-use std::sync::{Arc, OnceLock};
-use std::time::Instant;
+use std::sync::Arc;
+use wire::control::HostEvent;
+use wire::control_socket::ControlServer;
+use wire::link::Link;
+use wire::page_streams::arrivals::{self, PageStreams};
 
 /// Descriptors for which there is room from the start: several for each guest, and one for each local copy of a file.
 const DESCRIPTORS: u64 = 2048;
 
 /// Runs the host shepherd until its work is done.
 pub fn main(args: HostArgs) -> anyhow::Result<()> {
-    homefs::keep_digests_in(crate::files::digests(&args.control));
+    homefs::keep_digests_in(files::digests(&args.control));
     let inbox = Inbox::new()?;
     // A guest's thread stops for a moment at each stat(2), which is to cause no SIGCHLD.
     wait::hear_ends_only()?;
     let connection = connection()?;
-    let begun = receive::begin_house();
+    let begun = receive::begin_sandbox();
     homefs::reserve_descriptors(DESCRIPTORS);
     // The first attachment on a machine takes some milliseconds.
     linux::threads::spawn("recorder", || {
@@ -47,61 +43,31 @@ pub fn main(args: HostArgs) -> anyhow::Result<()> {
     })?;
     let key = ClusterKey::load(&args.key)?;
     // The socket must exist before home can know that this shepherd is there.
-    let lanes = Lanes::listen(&arrivals::path(&args.control), key.server_config()?)?;
-    let wiring = Arc::new_cyclic(|itself| Wiring {
-        itself: itself.clone(),
-        lanes,
-        link: OnceLock::new(),
-        view: OnceLock::new(),
-        queue: Arc::default(),
-        credits: Arc::default(),
-        sender: inbox.sender(),
-        freezing: AtomicBool::new(false),
-        frozen_alone: AtomicI32::new(0),
-        released: AtomicBool::new(false),
-        guests: Mutex::default(),
-        adaptation: Mutex::default(),
-        serves_start_times: Default::default(),
-        may_stay: AtomicBool::new(false),
-        staff: Mutex::default(),
-        left_at_home: Arc::default(),
-        shared_files: Default::default(),
-        leased_files: Default::default(),
-        pause: Default::default(),
-        was_welcomed: AtomicBool::new(false),
-        lacks_memory: AtomicBool::new(false),
-        has_mapped: AtomicBool::new(false),
-        leaving: AtomicBool::new(false),
-        questions: Mutex::default(),
-        no_terminals: Mutex::default(),
-        handles: Default::default(),
-        own_locks: Arc::default(),
-        affinities: Default::default(),
-        own_addresses: Default::default(),
-        shortage: Mutex::default(),
-        is_out_of_memory: AtomicBool::new(false),
-    });
+    let page_streams = PageStreams::listen(&arrivals::path(&args.control), key.server_config()?)?;
+    let stay = Arc::new(Stay::new(HomeLink::new(page_streams), inbox.sender(), control));
+    let shared = Shared::new(Arc::clone(&stay));
     let stream = std::net::TcpStream::from(connection);
-    let sink = Box::new(Sink(Arc::clone(&wiring)));
+    let sink = Box::new(Sink(Arc::clone(&shared)));
     let link = Link::accept(stream, key.server_config()?, SILENCE_LIMIT, sink)?;
-    let _ = wiring.lanes.link.set(link.clone());
-    let _ = wiring.link.set(link.clone());
+    let _ = stay.home.page_streams.link.set(link.clone());
+    let _ = stay.home.link.set(link.clone());
     let control_path = args.control.clone();
-    let mut host = Host { begun: Some(begun), ..Host::new(args, inbox, wiring, control) };
+    let mut host = Host::new(args, inbox, shared);
+    host.arrival.begun = Some(begun);
     let mut detail = host.run()?;
     while host.is_vacated && !host.is_cut {
         host = host.into_vacant()?;
         detail = host.run()?;
     }
-    host.control.send(&HostEvent::Gone { detail });
-    host.control.flush();
-    if let Some(house) = host.house.as_ref().filter(|_| host.is_cut) {
+    host.stay.daemon.send(&HostEvent::Gone { detail });
+    host.stay.daemon.flush();
+    if let Some(sandbox) = host.guests.sandbox.as_ref().filter(|_| host.is_cut) {
         // Guests that wait for home end when they have an answer.
-        house.end_by_force();
-        host.wiring.view.get().inspect(|view| view.stop());
-        host.pause.end(|_| false);
+        sandbox.end_by_force();
+        host.stay.view.get().inspect(|view| view.stop());
+        host.guests.pause.end(|_| false);
     }
-    drop(host.house.take());
+    drop(host.guests.sandbox.take());
     link.close();
     // Home must have read how the guests ended.
     link.await_end(host.patience);
@@ -115,78 +81,4 @@ fn connection() -> io::Result<OwnedFd> {
     let connection = linux::fd::own(SESSION_FD);
     fcntl(&connection, FcntlArg::F_SETFD(FdFlag::FD_CLOEXEC))?;
     Ok(connection)
-}
-
-impl Host {
-    /// A host without a house or guests.
-    pub(super) fn new(
-        args: HostArgs,
-        inbox: Inbox<Event>,
-        wiring: Arc<Wiring>,
-        control: ControlServer<HostEvent>,
-    ) -> Host {
-        Host {
-            args,
-            inbox,
-            wiring,
-            control,
-            welcome: None,
-            comes_alone: false,
-            early_task: None,
-            welcomed_ns: (0, 0),
-            house: None,
-            begun: None,
-            clock_ahead_ns: 0,
-            seen_ns: 0,
-            guests: Vec::new(),
-            natives: HashMap::new(),
-            told_ms: HashMap::new(),
-            tops: Vec::new(),
-            appearances: HashMap::new(),
-            telling: None,
-            named: HashMap::new(),
-            new_deputies: Vec::new(),
-            supervisors: Vec::new(),
-            has_confined: false,
-            released: false,
-            deputies: Vec::new(),
-            built: Vec::new(),
-            leaving: None,
-            manner: Manner::default(),
-            known: Vec::new(),
-            backlog_move: None,
-            move_home: None,
-            stops_asked: 0,
-            backlog: Default::default(),
-            pulled: None,
-            standing: None,
-            keeper: None,
-            dismissed: Default::default(),
-            ending: None,
-            may_come_back: false,
-            mm: MmImage::default(),
-            kept: None,
-            room: Room::default(),
-            joined: None,
-            common_pages: Default::default(),
-            relations: HashMap::new(),
-            vdsos: HashMap::new(),
-            objects: objects::Known::default(),
-            target: Target::default(),
-            source: Source::default(),
-            why: String::new(),
-            blockers: Vec::new(),
-            is_cut: false,
-            last_stat: Instant::now(),
-            continued: None,
-            cpu_time: Default::default(),
-            patience: SILENCE_LIMIT,
-            write_lag: homefs::client::WRITE_LAG,
-            restarts: false,
-            pause: Pause::default(),
-            series: None,
-            is_checkpointing: false,
-            is_vacated: false,
-        }
-    }
 }

@@ -3,7 +3,7 @@
 //!
 //! So the kernel itself gives the right answers to getppid(2), getpgid(2) and getsid(2), and nothing can
 //! interrupt them. A call that is told to a supervisor may fail with `EINTR`, which these calls cannot. The
-//! host finds out by itself which of the answers are right (`supervisor::install`), and home is asked for the
+//! host finds out by itself which of the answers are right (`syscalls::install`), and home is asked for the
 //! others.
 //!
 //! ```text
@@ -14,7 +14,6 @@
 //! that takes orphans: PID 1, or the ancestor that has taken it at home (`PR_SET_CHILD_SUBREAPER`, which no
 //! file of `/proc` tells before).
 
-use super::protocol::{Kin, Setup};
 use anyhow::{Context, Result, bail};
 use linux::close_range::close_range;
 use linux::fork::{Side, exit_now, fork};
@@ -27,23 +26,30 @@ use nix::unistd::{Pid, pipe2, setpgid, setsid};
 use std::fs::File;
 use std::io::{Read, Write};
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd};
+use wire::sandbox::{ProcessIds, Setup};
 
 /// The last ancestor says this when it has its children.
-const BORN: &[u8] = b"born";
+const FORKED: &[u8] = b"born";
+
 /// Longest text of a failure, bytes. The text is written at once.
 const MAX_TEXT: usize = 4096;
+
 /// Tells an ancestor to take orphans from now on. It answers with [`TAKES_ORPHANS`] in place of a status.
 const TAKE_ORPHANS: Signal = Signal::SIGUSR1;
+
 /// How long an ancestor may take to answer that.
 const ORDER_LIMIT_MS: u16 = 1000;
+
 /// Tells an ancestor to end. One that is killed may have waited for a guest, and not yet have told how that one ended.
 const LEAVE: Signal = Signal::SIGUSR2;
+
 /// A number that is no status of waitpid(2).
 const TAKES_ORPHANS: i32 = -1;
+
 /// Length of the report of an end: PID and status.
 const END: usize = 8;
 
-/// The ancestors of the guests, which stand.
+/// The running stand-ins for the guests' ancestors.
 pub struct Ancestors {
     /// PIDs of the ancestors, outermost first.
     pids: Vec<i32>,
@@ -52,25 +58,25 @@ pub struct Ancestors {
     ends: File,
 }
 
-/// Has `births` make the guests in the process that is to be their parent: the last of the ancestors, or this
+/// Has `fork_all` make the guests in the process that is to be their parent: the last of the ancestors, or this
 /// process if there are none.
-pub fn make(setup: &Setup, births: &dyn Fn() -> Result<()>) -> Result<Option<Ancestors>> {
+pub fn make(setup: &Setup, fork_all: &dyn Fn() -> Result<()>) -> Result<Option<Ancestors>> {
     let (ends, tell_end) = pipe2(OFlag::O_CLOEXEC).context("cannot make a pipe")?;
-    let (born, tell_born) = pipe2(OFlag::O_CLOEXEC).context("cannot make a pipe")?;
-    let (tell_end, tell_born) = (File::from(tell_end), File::from(tell_born));
-    let line = Line { setup, births, tell_end: &tell_end, tell_born: &tell_born };
+    let (forked, tell_forked) = pipe2(OFlag::O_CLOEXEC).context("cannot make a pipe")?;
+    let (tell_end, tell_forked) = (File::from(tell_end), File::from(tell_forked));
+    let line = Line { setup, fork_all, tell_end: &tell_end, tell_forked: &tell_forked };
     if let Some(result) = line.go_on(0) {
         return result.map(|()| None);
     }
-    drop(tell_born);
+    drop(tell_forked);
     let mut said = [0; MAX_TEXT];
-    let length = File::from(born).read(&mut said).context("cannot hear the guests' parent")?;
+    let length = File::from(forked).read(&mut said).context("cannot hear the guests' parent")?;
     match &said[..length] {
-        BORN => {}
+        FORKED => {}
         b"" => bail!("the guests' parent died while it made them"),
         text => bail!("{}", String::from_utf8_lossy(text)),
     }
-    let pids: Vec<i32> = setup.ancestors.iter().map(|kin| kin.pid).collect();
+    let pids: Vec<i32> = setup.ancestors.iter().map(|ids| ids.pid).collect();
     let parent = pids.last().copied().unwrap_or(1);
     Ok(Some(Ancestors { pids, parent, ends: File::from(ends) }))
 }
@@ -123,36 +129,36 @@ impl Ancestors {
 /// Data that all ancestors need while they are made.
 struct Line<'a> {
     setup: &'a Setup,
-    births: &'a dyn Fn() -> Result<()>,
+    fork_all: &'a dyn Fn() -> Result<()>,
     tell_end: &'a File,
-    tell_born: &'a File,
+    tell_forked: &'a File,
 }
 
 impl Line<'_> {
     /// Makes the ancestor number `n`, which makes the next one. `Some`: there are no more ancestors, and the
     /// guests have been made here.
     fn go_on(&self, n: usize) -> Option<Result<()>> {
-        let Some(kin) = self.setup.ancestors.get(n) else {
+        let Some(ids) = self.setup.ancestors.get(n) else {
             self.lead_group();
-            return Some((self.births)());
+            return Some((self.fork_all)());
         };
-        match fork(0, Some(kin.pid)) {
-            Ok(Side::Child) => self.live_as(kin, n),
+        match fork(0, Some(ids.pid)) {
+            Ok(Side::Child) => self.live_as(ids, n),
             Ok(Side::Parent(_)) => None,
             Err(errno) => {
                 // Home is asked who the parent is.
-                tracing::warn!(pid = kin.pid, %errno, "an ancestor of the guests has nobody here");
+                tracing::warn!(pid = ids.pid, %errno, "an ancestor of the guests has nobody here");
                 self.go_on(n + 1)
             }
         }
     }
 
-    fn live_as(&self, kin: &Kin, n: usize) -> ! {
+    fn live_as(&self, ids: &ProcessIds, n: usize) -> ! {
         let _ = sigprocmask(SigmaskHow::SIG_SETMASK, Some(&SigSet::all()), None);
-        take_place(kin, true);
+        take_place(ids, true);
         if let Some(result) = self.go_on(n + 1) {
-            let text = result.map_or_else(|error| format!("{error:#}").into_bytes(), |()| BORN.to_vec());
-            let mut tell = self.tell_born;
+            let text = result.map_or_else(|error| format!("{error:#}").into_bytes(), |()| FORKED.to_vec());
+            let mut tell = self.tell_forked;
             let _ = tell.write_all(&text[..text.len().min(MAX_TEXT)]);
         }
         attend(self.tell_end)
@@ -160,8 +166,8 @@ impl Line<'_> {
 
     /// Makes a leader for the guest's group, if that is led neither by the guest itself nor by an ancestor.
     fn lead_group(&self) {
-        let Kin { pid, pgid, sid, .. } = self.setup.root;
-        let leads = |kin: &Kin| kin.pid == pgid;
+        let ProcessIds { pid, pgid, sid, .. } = self.setup.root;
+        let leads = |ids: &ProcessIds| ids.pid == pgid;
         if self.setup.ancestors.is_empty()
             || pgid <= 1
             || pgid == pid
@@ -170,7 +176,7 @@ impl Line<'_> {
             return;
         }
         if let Ok(Side::Child) = fork(0, Some(pgid)) {
-            take_place(&Kin { pid: pgid, ppid: 0, pgid, sid }, true);
+            take_place(&ProcessIds { pid: pgid, ppid: 0, pgid, sid }, true);
             attend(self.tell_end)
         }
     }
@@ -179,13 +185,13 @@ impl Line<'_> {
 /// Joins the session and the group that a process has at home, if they exist here. A guest without ancestors
 /// here stays in the session of PID 1, but not in its group. So its own group is not orphaned, and SIGTSTP
 /// stops it (setpgid(2)).
-pub fn take_place(kin: &Kin, has_ancestors: bool) {
-    let (own, group) = (Pid::from_raw(0), Pid::from_raw(kin.pgid));
-    if has_ancestors && kin.sid == kin.pid && setsid().is_ok() {
+pub fn take_place(ids: &ProcessIds, has_ancestors: bool) {
+    let (own, group) = (Pid::from_raw(0), Pid::from_raw(ids.pgid));
+    if has_ancestors && ids.sid == ids.pid && setsid().is_ok() {
         return;
     }
     let _ = setpgid(own, own);
-    if kin.pgid > 1 && kin.pgid != kin.pid {
+    if ids.pgid > 1 && ids.pgid != ids.pid {
         // EPERM: there is no such group in this session.
         let _ = setpgid(own, group);
     }

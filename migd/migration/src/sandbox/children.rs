@@ -1,4 +1,4 @@
-//! Finds the processes of a house from outside.
+//! Finds the processes of a sandbox from outside.
 
 use linux::proc::status::Status;
 use std::collections::HashMap;

@@ -1,12 +1,12 @@
 //! Processes that exist before the rest of their state is known. Memory is placed in them while the processes
 //! that they are to become still run elsewhere.
 //!
-//! Each process waits for its orders. Then it makes its descriptors, and those children that have been born meanwhile.
+//! Each process waits for its orders. Then it makes its descriptors, and those children that have been forked meanwhile.
 
 use super::ancestors::{self, Ancestors};
 use super::family::{Family, await_made, hold_still};
 use super::files::{self, Given, Sources};
-use super::protocol::{self, Kin, Member, Setup};
+use super::protocol::Member;
 use super::sessions::Tops;
 use anyhow::{Context, Result, bail};
 use checkpoint::image::objects::ObjectKey;
@@ -24,9 +24,12 @@ use std::io::{Read, Write};
 use std::os::fd::OwnedFd;
 use std::os::unix::net::UnixStream;
 use std::time::Duration;
+use wire::local;
+use wire::sandbox::{ProcessIds, Setup};
 
 /// How long the processes may take to start.
 const START_LIMIT: Duration = Duration::from_secs(10);
+
 /// The descriptor of the socket by which a process gets its orders. Files may be placed below while the process waits.
 pub fn orders_at() -> i32 {
     /// Above the descriptors of most programs. The descriptor table of each waiting process is as long as this number
@@ -42,14 +45,16 @@ pub fn most_descriptors() -> i32 {
     let hard = getrlimit(Resource::RLIMIT_NOFILE).map_or(u64::MAX, |(_, hard)| hard);
     i32::try_from(hard).unwrap_or(i32::MAX).max(AT_LEAST)
 }
+
 /// The words by which home knows that a second attempt at the move can succeed.
-pub const OTHER_KIN: &str = "has got another parent or session while it was followed";
+pub const OTHER_RELATIONS: &str = "has got another parent or session while it was followed";
+
 /// A process says this when it and its children exist.
 const THERE: &[u8; 1] = b"+";
 
 /// A waiting process, as PID 1 knows it.
 pub struct Expected {
-    kin: Kin,
+    ids: ProcessIds,
     socket: UnixStream,
 }
 
@@ -72,30 +77,30 @@ struct Orders {
 }
 
 /// Makes processes that wait for their orders, and their ancestors.
-pub fn make(kins: &[Kin], setup: &Setup) -> Result<(Vec<Expected>, Option<Ancestors>)> {
-    for (at, kin) in kins.iter().enumerate() {
-        let known = kin.ppid == 0 || kins[..at].iter().any(|other| other.pid == kin.ppid);
-        if kin.pid <= 1 || !known || kins[..at].iter().any(|other| other.pid == kin.pid) {
-            bail!("there cannot be a guest with PID {} whose parent is {}", kin.pid, kin.ppid);
+pub fn make(announced: &[ProcessIds], setup: &Setup) -> Result<(Vec<Expected>, Option<Ancestors>)> {
+    for (at, ids) in announced.iter().enumerate() {
+        let known = ids.ppid == 0 || announced[..at].iter().any(|other| other.pid == ids.ppid);
+        if ids.pid <= 1 || !known || announced[..at].iter().any(|other| other.pid == ids.pid) {
+            bail!("there cannot be a guest with PID {} whose parent is {}", ids.pid, ids.ppid);
         }
     }
-    let pairs: std::io::Result<Vec<_>> = kins.iter().map(|_| UnixStream::pair()).collect();
+    let pairs: std::io::Result<Vec<_>> = announced.iter().map(|_| UnixStream::pair()).collect();
     let (ours, theirs): (Vec<UnixStream>, Vec<UnixStream>) =
         pairs.context("cannot make pairs of sockets")?.into_iter().unzip();
-    let tops = Tops::of(&kins.iter().map(relation).collect::<Vec<_>>(), &[], setup);
-    let waiting = Waiting { kins, setup, tops, sockets: RefCell::new((ours, theirs)) };
-    let births = || waiting.tops.bear_first(&|who| waiting.spawn(who));
-    let ancestors = ancestors::make(setup, &births)?;
+    let tops = Tops::of(&announced.iter().map(relation).collect::<Vec<_>>(), &[], setup);
+    let waiting = Waiting { announced, setup, tops, sockets: RefCell::new((ours, theirs)) };
+    let fork_all = || waiting.tops.fork_first(&|who| waiting.spawn(who));
+    let ancestors = ancestors::make(setup, &fork_all)?;
     let (ours, theirs) = waiting.sockets.take();
     drop(theirs);
-    let expected = kins.iter().zip(ours).map(|(&kin, socket)| Expected { kin, socket });
+    let expected = announced.iter().zip(ours).map(|(&ids, socket)| Expected { ids, socket });
     let expected = expected.map(Expected::await_there).collect::<Result<_>>()?;
     Ok((expected, ancestors))
 }
 
 /// The processes that are to be made.
 struct Waiting<'a> {
-    kins: &'a [Kin],
+    announced: &'a [ProcessIds],
     setup: &'a Setup,
     tops: Tops,
     /// PID 1's ends of the sockets, and the processes' ends.
@@ -104,7 +109,7 @@ struct Waiting<'a> {
 
 impl Waiting<'_> {
     fn spawn(&self, who: usize) -> Result<()> {
-        let pid = self.kins[who].pid;
+        let pid = self.announced[who].pid;
         match fork(0, Some(pid)).with_context(|| format!("cannot make a process with PID {pid}"))? {
             Side::Parent(_) => Ok(()),
             Side::Child => {
@@ -120,18 +125,18 @@ impl Waiting<'_> {
 
     fn wait_as(&self, who: usize) -> Result<Infallible> {
         hold_still(self.tops.is_fostered(who))?;
-        let me = relation(&self.kins[who]);
-        let children = self.kins.iter().enumerate().filter(|(_, kin)| kin.ppid == me.pid);
+        let me = relation(&self.announced[who]);
+        let children = self.announced.iter().enumerate().filter(|(_, ids)| ids.ppid == me.pid);
         let (older, younger): (Vec<_>, Vec<_>) =
-            children.partition(|(_, kin)| is_older_than_its_parents_session(&relation(kin), &me));
+            children.partition(|(_, ids)| is_older_than_its_parents_session(&relation(ids), &me));
         older.into_iter().try_for_each(|(child, _)| self.spawn(child))?;
         if me.ppid == 0 {
-            ancestors::take_place(&self.kins[who], !self.setup.ancestors.is_empty());
+            ancestors::take_place(&self.announced[who], !self.setup.ancestors.is_empty());
         } else if me.sid == me.pid {
             setsid().context("cannot make a session")?;
         }
         younger.into_iter().try_for_each(|(child, _)| self.spawn(child))?;
-        self.tops.bear_for(me.pid, &|who| self.spawn(who))?;
+        self.tops.fork_for(me.pid, &|who| self.spawn(who))?;
         forget_ends_of_children().context("cannot take SIGCHLD")?;
         // The ends of the other processes are to close with them.
         let (_, mut theirs) = self.sockets.take();
@@ -144,7 +149,7 @@ impl Waiting<'_> {
         let socket = UnixStream::from(fd::own(moved));
         // Names are looked up at home, a directory at a time. If the process stays in this directory, the
         // freeze is spared that.
-        let _ = nix::unistd::chdir(&self.setup.directory_path(me.pid));
+        let _ = nix::unistd::chdir(&homefs::directory_path(&self.setup.token, me.pid));
         (&socket).write_all(THERE).context("PID 1 does not listen")?;
         // From here on, standard error may be the job's, so nothing is logged. PID 1 reports the failure.
         let Err(_) = await_orders(socket, self.setup);
@@ -157,17 +162,17 @@ fn tell_failure(mut socket: &UnixStream, error: &anyhow::Error) {
     let _ = socket.write_all(format!("{error:#}").as_bytes());
 }
 
-fn relation(kin: &Kin) -> Relation {
-    Relation { pid: kin.pid, ppid: kin.ppid, pgid: kin.pgid, sid: kin.sid, ended: false }
+fn relation(ids: &ProcessIds) -> Relation {
+    Relation { pid: ids.pid, ppid: ids.ppid, pgid: ids.pgid, sid: ids.sid, ended: false }
 }
 
 fn await_orders(socket: UnixStream, setup: &Setup) -> Result<Infallible> {
-    let orders: Orders = protocol::receive(&socket, None)?.context("PID 1 has nothing to say")?;
+    let orders: Orders = local::receive(&socket, None)?.context("PID 1 has nothing to say")?;
     let Orders { members, who, expected, gone, objects, given, files } = orders;
     for child in gone {
         let _ = wait::child(child);
     }
-    let received = protocol::receive_files(&socket, files).context("receiving shared files")?;
+    let received = local::receive_files(&socket, files).context("receiving shared files")?;
 
     let given = Given::received(received, &given, members.len())?;
     let objects = objects.into_iter().collect();
@@ -190,7 +195,7 @@ impl Expected {
                 Err(error) => break format!("it has not answered within {START_LIMIT:?}: {error}"),
             }
         };
-        bail!("the process with PID {} could not be made: {why}", self.kin.pid)
+        bail!("the process with PID {} could not be made: {why}", self.ids.pid)
     }
 }
 
@@ -199,18 +204,20 @@ pub fn match_with(expected: &[Expected], members: &[Member]) -> Result<Vec<i32>>
     let mut there = Vec::with_capacity(expected.len());
     let is_zombie = |pid| members.iter().flat_map(|member| &member.zombies).any(|zombie| zombie.pid == pid);
     let is_leader = |pid| {
-        expected.iter().any(|Expected { kin, .. }| kin.pid != pid && [kin.pgid, kin.sid].contains(&pid))
+        expected.iter().any(|Expected { ids, .. }| ids.pid != pid && [ids.pgid, ids.sid].contains(&pid))
     };
-    for Expected { kin, .. } in expected {
-        match members.iter().find(|member| member.pid == kin.pid) {
-            Some(member) if (member.ppid, member.sid) == (kin.ppid, kin.sid) => there.push(kin.pid),
-            Some(_) => bail!("process {} {OTHER_KIN}", kin.pid),
+    for Expected { ids, .. } in expected {
+        match members.iter().find(|member| member.pid == ids.pid) {
+            Some(member) if (member.ppid, member.sid) == (ids.ppid, ids.sid) => there.push(ids.pid),
+            Some(_) => bail!("process {} {OTHER_RELATIONS}", ids.pid),
             // Its zombie could not get the number of a group or session.
-            None if is_zombie(kin.pid) && is_leader(kin.pid) => bail!("process {} {OTHER_KIN}", kin.pid),
+            None if is_zombie(ids.pid) && is_leader(ids.pid) => {
+                bail!("process {} {OTHER_RELATIONS}", ids.pid)
+            }
             None => {
-                let _ = wait::kill(kin.pid, libc::SIGKILL);
-                if kin.ppid == 0 {
-                    let _ = wait::child(kin.pid);
+                let _ = wait::kill(ids.pid, libc::SIGKILL);
+                if ids.ppid == 0 {
+                    let _ = wait::child(ids.pid);
                 }
             }
         }
@@ -222,11 +229,11 @@ pub fn match_with(expected: &[Expected], members: &[Member]) -> Result<Vec<i32>>
 pub fn tell(expected: &[Expected], family: &Family<'_>) -> Result<()> {
     let (files, given) = family.given.to_send();
     let is_there = |pid: i32| family.expected.contains(&pid);
-    let wanted: Vec<&Expected> = expected.iter().filter(|one| is_there(one.kin.pid)).collect();
+    let wanted: Vec<&Expected> = expected.iter().filter(|one| is_there(one.ids.pid)).collect();
     for one in &wanted {
-        let who = family.members.iter().position(|member| member.pid == one.kin.pid);
-        let gone = expected.iter().map(|other| other.kin);
-        let gone = gone.filter(|kin| kin.ppid == one.kin.pid && !is_there(kin.pid)).map(|kin| kin.pid);
+        let who = family.members.iter().position(|member| member.pid == one.ids.pid);
+        let gone = expected.iter().map(|other| other.ids);
+        let gone = gone.filter(|ids| ids.ppid == one.ids.pid && !is_there(ids.pid)).map(|ids| ids.pid);
         let orders = Orders {
             members: family.members.to_vec(),
             who: who.context("a process that is nobody")?,
@@ -236,12 +243,46 @@ pub fn tell(expected: &[Expected], family: &Family<'_>) -> Result<()> {
             given: given.clone(),
             files: files.len(),
         };
-        protocol::send(&one.socket, &orders).context("cannot tell a guest's process what it will have")?;
-        protocol::send_files(&one.socket, &files).context("cannot send shared files")?;
+        local::send(&one.socket, &orders).context("cannot tell a guest's process what it will have")?;
+        local::send_files(&one.socket, &files).context("cannot send shared files")?;
     }
     for one in wanted {
         one.socket.set_read_timeout(None).context("a socket without a time limit")?;
-        await_made(one.kin.pid, &one.socket)?;
+        await_made(one.ids.pid, &one.socket)?;
     }
     Ok(())
+}
+
+/// Makes all processes. Returns the PIDs of those that are children of this process or of an ancestor.
+pub fn complete(
+    members: &[Member],
+    expected: Vec<Expected>,
+    setup: &Setup,
+    objects: &files::Objects,
+    ancestors: &mut Option<Ancestors>,
+) -> Result<Vec<i32>> {
+    let objects = files::numbers(objects);
+    let with_names = files::have_names(members.iter().map(|member| &member.files));
+    let sources = Sources { setup, objects: &objects, with_names };
+    for (index, member) in members.iter().enumerate() {
+        files::check(&member.files)?;
+        let known = member.ppid == 0 || members[..index].iter().any(|other| other.pid == member.ppid);
+        if member.pid <= 1 || !known {
+            bail!("the image is not consistent: a process without a parent");
+        }
+    }
+    let there = match_with(&expected, members)?;
+
+    let given = files::open_shared(members, sources)?;
+    let family = Family::of(members, sources, &given, &there);
+    let made = tell(&expected, &family);
+    let fork_all = || family.tops.fork_first(&|who| family.spawn(who));
+    let forked = made.and_then(|()| match ancestors {
+        None if family.tops.need_ancestors() => {
+            ancestors::make(setup, &fork_all).map(|made| *ancestors = made)
+        }
+        _ => fork_all(),
+    });
+    files::close_shared(given);
+    forked.map(|()| members.iter().filter(|member| member.ppid == 0).map(|member| member.pid).collect())
 }

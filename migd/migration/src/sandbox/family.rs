@@ -5,10 +5,9 @@
 //! they inherit. It makes them before or after it makes its session, as they are members of the old session
 //! or the new.
 
-use super::ancestors::{self, Ancestors};
-use super::expected::{self, Expected};
-use super::files::{self, Given, Objects, Sources};
-use super::protocol::{Kin, Member, Setup};
+use super::ancestors;
+use super::files::{self, Given, Sources};
+use super::protocol::Member;
 use super::sessions::Tops;
 use anyhow::{Context, Result, bail};
 use checkpoint::deputy::groups::{self, Joiner};
@@ -28,9 +27,11 @@ use std::convert::Infallible;
 use std::fs::File;
 use std::io::{Read, Write};
 use std::os::fd::{AsRawFd, OwnedFd};
+use wire::sandbox::ProcessIds;
 
 /// Longest text of a child's failure, bytes.
 const MAX_TEXT: u64 = 8 << 10;
+
 /// A child says this when it and its descendants are made.
 const MADE: &[u8] = b"made";
 
@@ -59,45 +60,13 @@ pub(super) fn hold_still(is_fostered: bool) -> Result<()> {
     sigprocmask(SigmaskHow::SIG_SETMASK, Some(&SigSet::all()), None).context("cannot block signals")
 }
 
-/// Makes all processes. Returns the PIDs of those that are children of this process or of an ancestor.
-pub fn make(
-    members: &[Member],
-    expected: Vec<Expected>,
-    setup: &Setup,
-    objects: &Objects,
-    ancestors: &mut Option<Ancestors>,
-) -> Result<Vec<i32>> {
-    let objects = files::numbers(objects);
-    let with_names = files::have_names(members.iter().map(|member| &member.files));
-    let sources = Sources { setup, objects: &objects, with_names };
-    for (index, member) in members.iter().enumerate() {
-        files::check(&member.files)?;
-        let known = member.ppid == 0 || members[..index].iter().any(|other| other.pid == member.ppid);
-        if member.pid <= 1 || !known {
-            bail!("the image is not consistent: a process without a parent");
-        }
-    }
-    let there = expected::match_with(&expected, members)?;
-
-    let given = files::open_shared(members, sources)?;
-    let family = Family::of(members, sources, &given, &there);
-    let made = expected::tell(&expected, &family);
-    let births = || family.tops.bear_first(&|who| family.spawn(who));
-    let born = made.and_then(|()| match ancestors {
-        None if family.tops.need_ancestors() => ancestors::make(setup, &births).map(|made| *ancestors = made),
-        _ => births(),
-    });
-    files::close_shared(given);
-    born.map(|()| members.iter().filter(|member| member.ppid == 0).map(|member| member.pid).collect())
-}
-
 pub(super) struct Family<'a> {
     pub members: &'a [Member],
     pub sources: Sources<'a>,
     pub given: &'a Given,
     /// PIDs of the processes that exist already.
     pub expected: &'a [i32],
-    tops: Tops,
+    pub tops: Tops,
 }
 
 impl<'a> Family<'a> {
@@ -119,7 +88,7 @@ impl<'a> Family<'a> {
     }
 
     /// Makes process `who` and its descendants.
-    fn spawn(&self, who: usize) -> Result<()> {
+    pub fn spawn(&self, who: usize) -> Result<()> {
         let pid = self.members[who].pid;
         let (ours, theirs) = pipe2(OFlag::O_CLOEXEC).context("cannot make a pipe")?;
         match fork(0, Some(pid)).with_context(|| format!("cannot make a process with PID {pid}"))? {
@@ -181,7 +150,7 @@ impl<'a> Family<'a> {
         } else if member.ppid == 0 {
             let Member { pid, pgid, sid, .. } = *member;
             let has_ancestors = !self.sources.setup.ancestors.is_empty();
-            ancestors::take_place(&Kin { pid, ppid: 0, pgid, sid }, has_ancestors);
+            ancestors::take_place(&ProcessIds { pid, ppid: 0, pgid, sid }, has_ancestors);
         } else if member.sid == member.pid {
             setsid().context("cannot make a session")?;
         }
@@ -189,7 +158,7 @@ impl<'a> Family<'a> {
         for child in younger {
             self.spawn(child)?;
         }
-        self.tops.bear_for(member.pid, &|who| self.spawn(who))?;
+        self.tops.fork_for(member.pid, &|who| self.spawn(who))?;
         // Pending signals come from the image.
         forget_ends_of_children().context("cannot take SIGCHLD")?;
         files::build(&member.files, &self.given.of[who], self.sources, keep)
@@ -205,15 +174,15 @@ fn of_zombie(zombie: &ZombieImage, parent: &Member) -> Relation {
 }
 
 /// Puts the guests into their groups. One whose number cannot be had here is replaced by a group that its first member leads,
-/// and questions about it are reported (`supervisor::install`).
-pub fn join_groups(guests: &mut [(Kin, &mut Tracee)]) {
-    let first_in = |group| guests.iter().find(|(kin, _)| kin.pgid == group).map_or(0, |(kin, _)| kin.pid);
+/// and questions about it are reported (`syscalls::install`).
+pub fn join_groups(guests: &mut [(ProcessIds, &mut Tracee)]) {
+    let first_in = |group| guests.iter().find(|(ids, _)| ids.pgid == group).map_or(0, |(ids, _)| ids.pid);
     // 0 is a group outside of home's PID namespace.
     let groups: Vec<i32> =
-        guests.iter().map(|(kin, _)| if kin.pgid > 1 { kin.pgid } else { first_in(kin.pgid) }).collect();
-    let joiners = guests.iter_mut().zip(groups).filter(|((kin, _), _)| kin.sid != kin.pid);
+        guests.iter().map(|(ids, _)| if ids.pgid > 1 { ids.pgid } else { first_in(ids.pgid) }).collect();
+    let joiners = guests.iter_mut().zip(groups).filter(|((ids, _), _)| ids.sid != ids.pid);
     let mut joiners: Vec<Joiner> =
-        joiners.map(|((kin, tracee), group)| Joiner { pid: kin.pid, group, tracee }).collect();
+        joiners.map(|((ids, tracee), group)| Joiner { pid: ids.pid, group, tracee }).collect();
     let mut stand_ins = BTreeMap::new();
     for (at, why) in groups::join_all(&mut joiners) {
         let Joiner { pid, group, ref mut tracee } = joiners[at];

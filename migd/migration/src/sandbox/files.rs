@@ -1,17 +1,15 @@
-//! The guests' descriptors. Each table is made by the process that becomes the guest's leader, in the house's root.
+//! The guests' descriptors. Each table is made by the process that becomes the guest's leader, in the sandbox's root.
 //!
 //! A file that stays open at home is opened by its handle's name; every other file is made anew.
 
-use super::protocol::{Member, Setup};
+use super::protocol::Member;
 use anyhow::{Context, Result, bail};
 use checkpoint::image::objects::ObjectKey;
 use checkpoint::image::sockets::SocketImage;
 use checkpoint::image::{FileKind, FilesImage, OpenFile};
-use checkpoint::restore::make_local;
 use checkpoint::restore::numbers::arrange;
 use checkpoint::restore::pipes::Pipes;
-use checkpoint::restore::{MovingSockets, Reserved, Site};
-use homefs;
+use checkpoint::restore::{MovingSockets, Reserved, Site, make_local};
 use linux::proc::status::Owner;
 use linux::{socket, socket_address};
 use nix::errno::Errno;
@@ -26,9 +24,11 @@ use std::fs;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, IntoRawFd, OwnedFd, RawFd};
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
+use wire::sandbox::Setup;
 
 /// Highest descriptor number of a guest.
 const MAX_FD: i32 = 1 << 20;
+
 /// Flags of open(2) that `fdinfo` may show and that must not be repeated: the file exists.
 const ONCE: i32 = libc::O_CREAT
     | libc::O_EXCL
@@ -39,6 +39,7 @@ const ONCE: i32 = libc::O_CREAT
     | libc::O_TMPFILE
     | libc::O_ASYNC
     | FMODE_EXEC;
+
 /// `__FMODE_EXEC` (`<linux/fs.h>`), seen in the flags of files opened for execution.
 const FMODE_EXEC: i32 = 0x20;
 
@@ -235,7 +236,6 @@ impl Offered {
     }
 }
 
-/// The descriptors of the objects.
 pub fn numbers(objects: &Objects) -> Numbers {
     objects.iter().map(|(key, file)| (*key, file.as_raw_fd())).collect()
 }
@@ -326,7 +326,7 @@ fn open_foreign(file: &OpenFile, handle: u64, sources: Sources<'_>) -> Result<Ow
     let by_name = if sources.with_names { open_by_name(file, handle, setup) } else { None };
     let opened = match by_name {
         Some(opened) => opened,
-        None => open(&setup.handle_path(handle), flags_of(file), Mode::empty())?,
+        None => open(&homefs::token_path(&setup.token, handle), flags_of(file), Mode::empty())?,
     };
     let kind = file.stat.2 & libc::S_IFMT;
     if kind == libc::S_IFDIR && homefs::is_another_directory(opened.as_fd(), file.stat.1) {

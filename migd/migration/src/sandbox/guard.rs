@@ -1,4 +1,4 @@
-//! Ends the home file system of a house whose shepherd was killed.
+//! Ends the home file system of a sandbox whose shepherd was killed.
 //!
 //! The kernel does so by itself when nobody has `/dev/fuse` open any more. But a thread of the shepherd may be telling the
 //! kernel to ask again for a name. It then waits for the folder, which a guest may hold while it waits for the shepherd.
@@ -22,7 +22,7 @@ impl Guard {
         mounts::open_switch(stage).map(Guard)
     }
 
-    /// Waits for the end of PID 1 of the house, or of the shepherd, and then ends what is left.
+    /// Waits for the end of PID 1 of the sandbox, or of the shepherd, and then ends what is left.
     pub fn watch(mut self, init: i32) -> Result<()> {
         let mut signals = SigSet::empty();
         signals.add(Signal::SIGCHLD);
@@ -35,7 +35,7 @@ impl Guard {
                 return Ok(());
             }
             if signals.wait() == Ok(Signal::SIGTERM) {
-                // The house may have ended by itself.
+                // The sandbox may have ended by itself.
                 let _ = kill(Pid::from_raw(init), Signal::SIGKILL);
                 let _ = self.0.write_all(b"1");
                 return wait::child(init).map(drop).context("waiting for PID 1");

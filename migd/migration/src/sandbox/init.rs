@@ -1,13 +1,16 @@
-//! `migd shepherd guest-init`: makes the house, and is its PID 1.
+//! `migd shepherd guest-init`: makes the sandbox, and is its PID 1.
 //!
-//! PID 1 has no descriptors but its socket, its log, the house's `/proc`, the counter of its PIDs and what it opens for
+//! PID 1 has no descriptors but its socket, its log, the sandbox's `/proc`, the counter of its PIDs and what it opens for
 //! guests, as guests with the rights of root can reach all of them in `/proc/1/fd`.
 
 use super::ancestors::Ancestors;
+use super::expected::{self, Expected};
+use super::files::{self, Objects, Offered};
 use super::guard::Guard;
+use super::mounts::{self, Stage};
 use super::numbering::Numbering;
-use super::protocol::{self, Command, HouseEvent, Report, Setup, Spawn};
-use super::{expected, family, files, mounts, namespaces, write_back};
+use super::protocol::{Command, Report, Spawn};
+use super::{namespaces, write_back};
 use anyhow::{Context, Result, bail};
 use linux::close_range::close_range;
 use linux::fork::{Side, fork};
@@ -23,6 +26,8 @@ use std::fs::File;
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 use std::os::unix::net::UnixStream;
 use std::time::Duration;
+use wire::local;
+use wire::sandbox::{SandboxEvent, Setup};
 
 /// How many changes of state are taken in one go, so that commands are not kept waiting.
 const REAP_BATCH: usize = 256;
@@ -51,20 +56,20 @@ pub fn main() -> Result<()> {
         Ok(None) => Ok(()),
         Ok(Some((init, guard))) => {
             // If the shepherd is gone, so is PID 1 soon.
-            let _ = protocol::send(&socket, &Report::Init(init));
+            let _ = local::send(&socket, &Report::Init(init));
             // The socket has to close when PID 1 ends.
             drop(socket);
             guard.watch(init)
         }
         Err(error) => {
-            let _ = protocol::send(&socket, &Report::Error(format!("{error:#}")));
+            let _ = local::send(&socket, &Report::Error(format!("{error:#}")));
             Err(error)
         }
     }
 }
 
 /// Makes the namespaces, mounts home's tree, and makes PID 1.
-fn make(device: OwnedFd) -> Result<(Side, mounts::Stage, Guard)> {
+fn make(device: OwnedFd) -> Result<(Side, Stage, Guard)> {
     namespaces::enter()?;
     let stage = mounts::prepare(device.as_fd())?;
     let guard = Guard::of(&stage)?;
@@ -72,14 +77,14 @@ fn make(device: OwnedFd) -> Result<(Side, mounts::Stage, Guard)> {
     Ok((side, stage, guard))
 }
 
-/// Is PID 1: makes what is the same in every house, and waits until the shepherd knows who comes.
-fn serve(socket: &UnixStream, stage: &mounts::Stage) -> Result<()> {
+/// Is PID 1: makes what is the same in every sandbox, and waits until the shepherd knows who comes.
+fn serve(socket: &UnixStream, stage: &Stage) -> Result<()> {
     set_pdeathsig(Signal::SIGKILL).context("cannot ask to die with guest-init")?;
     // The guest's group then has a parent in its session but outside of the group. So it is not orphaned,
     // and SIGTSTP stops it (setpgid(2), "orphaned process group").
     setsid().context("cannot make a session")?;
     let mut numbering = mounts::furnish(stage)?;
-    let setup = match protocol::receive(socket, None).context("waiting for the set-up")? {
+    let setup = match local::receive(socket, None).context("waiting for the set-up")? {
         Some(Command::Setup(setup)) => setup,
         Some(_) => bail!("the shepherd's first message is not the set-up"),
         None => return Ok(()),
@@ -89,7 +94,7 @@ fn serve(socket: &UnixStream, stage: &mounts::Stage) -> Result<()> {
     Init::start(socket, setup, numbering)?.run()
 }
 
-/// PID 1 of the house.
+/// PID 1 of the sandbox.
 struct Init<'a> {
     socket: &'a UnixStream,
     setup: Setup,
@@ -99,13 +104,13 @@ struct Init<'a> {
     tops: Vec<i32>,
     ancestors: Option<Ancestors>,
     /// Processes that exist before the rest of their state is known.
-    expected: Vec<expected::Expected>,
+    expected: Vec<Expected>,
     /// The objects from which the guests' descriptors and mappings are made.
-    objects: files::Objects,
+    objects: Objects,
     /// Files that a guest is to take from here.
     opened: Vec<OwnedFd>,
     /// Files that several guests are to take from here.
-    offered: Option<files::Offered>,
+    offered: Option<Offered>,
     /// Stays open for `/dev/tty`: home forgets an open file when its last user has closed it.
     _terminal: Option<OwnedFd>,
 }
@@ -133,7 +138,7 @@ impl<'a> Init<'a> {
             tops: Vec::new(),
             ancestors: None,
             expected: Vec::new(),
-            objects: files::Objects::new(),
+            objects: Objects::new(),
             opened: Vec::new(),
             offered: None,
             _terminal: terminal,
@@ -146,7 +151,7 @@ impl<'a> Init<'a> {
         loop {
             let (pause_ms, wants_pids) = self.numbering.look();
             if wants_pids {
-                self.report(&Report::Event(HouseEvent::WantsPids))?;
+                self.report(&Report::Event(SandboxEvent::WantsPids))?;
             }
             let limit = if more { PollTimeout::ZERO } else { PollTimeout::from(pause_ms) };
             // Without ancestors, the socket is polled twice.
@@ -180,7 +185,7 @@ impl<'a> Init<'a> {
     }
 
     fn report(&self, report: &Report) -> Result<()> {
-        protocol::send(self.socket, report).context("cannot report to the shepherd")
+        local::send(self.socket, report).context("cannot report to the shepherd")
     }
 
     fn answer(&self, done: Result<Report>) -> Result<()> {
@@ -189,9 +194,9 @@ impl<'a> Init<'a> {
 
     /// Carries out one command; `false`: PID 1 is to end.
     fn obey(&mut self) -> Result<bool> {
-        match protocol::receive(self.socket, Some(Duration::ZERO)) {
+        match local::receive(self.socket, Some(Duration::ZERO)) {
             Ok(Some(Command::Objects(keys))) => {
-                let files = protocol::receive_files(self.socket, keys.len());
+                let files = local::receive_files(self.socket, keys.len());
                 let given = files.context("cannot receive the guests' memory").map(|files| {
                     let numbers = files.iter().map(AsRawFd::as_raw_fd).collect();
                     self.objects = keys.into_iter().zip(files).collect();
@@ -229,7 +234,7 @@ impl<'a> Init<'a> {
                 self.answer(opened)?;
             }
             Ok(Some(Command::Share(Spawn { members }))) => {
-                let shared = files::Offered::share(members, &self.setup, &self.objects);
+                let shared = Offered::share(members, &self.setup, &self.objects);
                 let shared = shared.map(|offered| self.offered = Some(offered));
                 self.answer(shared.map(|()| Report::Done))?;
             }
@@ -259,8 +264,8 @@ impl<'a> Init<'a> {
                     tracing::warn!(%error, "what is written into mapped files may be seen late at home");
                 }
             }
-            Ok(Some(Command::Expect(kins))) => {
-                let made = expected::make(&kins, &self.setup).map(|made| {
+            Ok(Some(Command::Expect(announced))) => {
+                let made = expected::make(&announced, &self.setup).map(|made| {
                     (self.expected, self.ancestors) = made;
                     Report::Done
                 });
@@ -297,7 +302,7 @@ impl<'a> Init<'a> {
 
     fn set_up_again(&mut self, setup: Setup) -> Result<()> {
         if !self.tops.is_empty() || self.ancestors.is_some() {
-            bail!("the house is not vacant");
+            bail!("the sandbox is not vacant");
         }
         self.setup = setup;
         namespaces::name(&self.setup.hostname, &self.setup.domainname)?;
@@ -306,10 +311,11 @@ impl<'a> Init<'a> {
 
     fn spawn(&mut self, wanted: &Spawn) -> Result<()> {
         if !self.tops.is_empty() {
-            bail!("there are guests in this house already");
+            bail!("there are guests in this sandbox already");
         }
         let expected = std::mem::take(&mut self.expected);
-        self.tops = family::make(&wanted.members, expected, &self.setup, &self.objects, &mut self.ancestors)?;
+        self.tops =
+            expected::complete(&wanted.members, expected, &self.setup, &self.objects, &mut self.ancestors)?;
         Ok(())
     }
 
@@ -336,12 +342,12 @@ impl<'a> Init<'a> {
 
     fn tell(&mut self, pid: i32, status: i32) -> Result<()> {
         let event = if libc::WIFSTOPPED(status) {
-            HouseEvent::Stopped { pid, signal: libc::WSTOPSIG(status) as u8 }
+            SandboxEvent::Stopped { pid, signal: libc::WSTOPSIG(status) as u8 }
         } else if libc::WIFCONTINUED(status) {
-            HouseEvent::Continued { pid }
+            SandboxEvent::Continued { pid }
         } else {
             self.tops.retain(|top| *top != pid);
-            HouseEvent::Ended { pid, status }
+            SandboxEvent::Ended { pid, status }
         };
         self.report(&Report::Event(event))
     }

@@ -1,14 +1,13 @@
 //! The tree that a guest sees under `/`: home's tree through FUSE, and over it a `/dev` and a `/proc` of the
-//! house's own.
+//! sandbox's own.
 //!
 //! The FUSE mount is made by a process of the *shepherd's* PID namespace. The kernel numbers the threads in
 //! FUSE requests as that namespace does (`fuse_conn_init`, fs/fuse/inode.c), and the shepherd has to know
-//! them. The rest is done by the house's PID 1, as `/proc` belongs to its PID namespace.
+//! them. The rest is done by the sandbox's PID 1, as `/proc` belongs to its PID namespace.
 //!
 //! A guest has the few devices that are the same everywhere, its terminal, and home's `/dev/ptmx`.
 
 use super::numbering::Numbering;
-use super::protocol::Setup;
 use anyhow::{Context, Result};
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use nix::sys::stat::{Mode, SFlag, makedev, mknod};
@@ -20,21 +19,25 @@ use std::os::fd::{AsRawFd, BorrowedFd};
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::{DirBuilderExt, symlink};
 use std::path::{Component, Path, PathBuf};
+use wire::sandbox::Setup;
 
 /// Directories of any Linux system that may be hidden in our own mount namespace to build in.
 const STAGES: [&str; 4] = ["/mnt", "/tmp", "/run", "/var"];
+
 /// Devices that are the same on every node: name, major, minor (Documentation/admin-guide/devices.txt).
 const DEVICES: [(&str, u64, u64); 5] =
     [("null", 1, 3), ("zero", 1, 5), ("full", 1, 7), ("random", 1, 8), ("urandom", 1, 9)];
+
 /// Files of `/proc` that are hidden, as root could reach the whole host through them.
 const HIDDEN: [&str; 7] = ["kcore", "keys", "key-users", "kmsg", "kpagecount", "kpageflags", "timer_list"];
+
 /// Parts of `/proc` that are made read-only.
 const READ_ONLY: [&str; 6] = ["sys", "sysrq-trigger", "irq", "bus", "fs", "acpi"];
 
-/// Home's tree without the house's mounts. Only root may enter the folder above.
+/// Home's tree without the sandbox's mounts. Only root may enter the folder above.
 pub const UNCOVERED: &str = "/dev/.home/tree";
 
-/// Where the house is built before PID 1 enters it.
+/// Where the sandbox is built before PID 1 enters it.
 #[derive(Debug, Clone)]
 pub struct Stage {
     root: PathBuf,
@@ -73,8 +76,8 @@ pub fn open_switch(stage: &Stage) -> Result<File> {
     switch.context("cannot open the switch of home's file system")
 }
 
-/// Makes `/dev` and `/proc` as far as they are the same for all guests. Called by PID 1 of the house, before it knows
-/// whose house it is.
+/// Makes `/dev` and `/proc` as far as they are the same for all guests. Called by PID 1 of the sandbox, before it knows
+/// whose sandbox it is.
 pub fn furnish(stage: &Stage) -> Result<Numbering> {
     fill_dev(&stage.dev)?;
     let uncovered = stage.dev.join(UNCOVERED.trim_start_matches("/dev/"));
@@ -88,14 +91,14 @@ pub fn furnish(stage: &Stage) -> Result<Numbering> {
     Ok(numbering)
 }
 
-/// The `/proc` of the house whose PID 1 this is. PID 1 has it as its standard input, so that the way there does not
+/// The `/proc` of the sandbox whose PID 1 this is. PID 1 has it as its standard input, so that the way there does not
 /// lead through home's file system.
 pub fn proc_of(init: i32) -> PathBuf {
     PathBuf::from(format!("/proc/{init}/fd/0"))
 }
 
 /// Puts `/dev` and `/proc` into home's tree, and makes that tree this process' root. Nothing of the host's
-/// own tree is left. Called by PID 1 of the house.
+/// own tree is left. Called by PID 1 of the sandbox.
 pub fn enter(stage: &Stage, numbering: &mut Numbering, setup: &Setup) -> Result<()> {
     numbering.begin(&stage.proc, setup)?;
     bind_from_home(stage, setup)?;
@@ -164,7 +167,7 @@ fn bind_from_home(stage: &Stage, setup: &Setup) -> Result<()> {
         bind(&ptmx, &dev.join("ptmx"))?;
     }
     match &setup.terminal {
-        Some((path, handle)) => bind_terminal(stage, path, &setup.handle_path(*handle)),
+        Some((path, handle)) => bind_terminal(stage, path, &homefs::token_path(&setup.token, *handle)),
         // Without a controlling terminal, opening `/dev/tty` must fail with ENXIO, as at home.
         None => device(&dev.join("tty"), 5, 0),
     }
@@ -205,8 +208,8 @@ fn inside_dev(path: &[u8]) -> Option<PathBuf> {
     (plain && rest.components().next().is_some()).then(|| rest.to_path_buf())
 }
 
-/// Hides a process from everybody in the house, by a mount over its directory in `/proc`. Called by PID 1
-/// when the house stands.
+/// Hides a process from everybody in the sandbox, by a mount over its directory in `/proc`. Called by PID 1
+/// when the sandbox is ready.
 pub fn hide(pid: i32) -> Result<()> {
     // The mount goes with the directory when the process ends.
     tmpfs(&PathBuf::from(format!("/proc/{pid}")), "size=4k,nr_inodes=1,mode=555")

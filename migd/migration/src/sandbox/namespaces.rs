@@ -1,10 +1,10 @@
-//! The namespaces of a house: names, clocks, an empty network.
+//! The namespaces of a sandbox: names, clocks, an empty network.
 
-use super::protocol::Setup;
 use anyhow::{Context, Result};
 use linux::time_namespace::{self, Offsets};
 use nix::sched::{CloneFlags, unshare};
 use std::os::unix::ffi::OsStrExt;
+use wire::sandbox::Setup;
 
 /// Moves this process (with one thread) into namespaces of its own.
 pub fn enter() -> Result<()> {

@@ -1,39 +1,34 @@
-//! Keeps the numbers of a house's new tasks within blocks that home has reserved ([`crate::home`], `new_pids`).
+//! Keeps the numbers of a sandbox's new tasks within blocks that home has reserved (`resources::processes::new_pids`).
 //!
 //! The kernel only counts on, and fork(2) must not wait for a supervisor. So PID 1 looks at the counter before the guests can have
 //! used up their block, and sets it to the next one, which it has asked for ahead.
 
-use super::protocol::{HouseEvent, Setup};
 use anyhow::{Context, Result, bail};
 use linux::{kernel, next_pid};
-use serde::{Deserialize, Serialize};
 use std::fs::{self, File};
 use std::io::Write;
 use std::ops::Range;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 use std::time::{Duration, Instant};
+use wire::sandbox::{Blocks, SandboxEvent, Setup};
 
 const LIMIT: &str = "sys/kernel/pid_max";
+
 const NEXT: &str = "sys/kernel/ns_last_pid";
+
 /// Tasks that guests can make in a millisecond: if they are at it, and when they begin.
 const BUSY_RATE: i32 = 32;
+
 const FIRST_RATE: i32 = 8;
+
 /// The last numbers of a block, which are left for the time between two looks.
 const MARGIN: i32 = 64;
+
 /// A question may get lost in a move that fails.
 const ASK_AGAIN: Duration = Duration::from_secs(2);
 
-/// Numbers that home has reserved for a job.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Blocks {
-    /// The answer to [`HouseEvent::WantsPids`].
-    Next(Range<i32>),
-    /// The blocks of the stays before this one, in which tasks that have just arrived may live.
-    Earlier(Vec<Range<i32>>),
-}
-
-/// The counter of a house's PID namespace.
+/// The counter of a sandbox's PID namespace.
 pub struct Numbering {
     /// Absent where it may not be written.
     limit: Option<File>,
@@ -61,7 +56,7 @@ impl Numbering {
         Ok(Numbering { limit, next, block: 0..0, last: 0, spare: None, asked: None, used: Vec::new() })
     }
 
-    /// Gives the house home's largest PID, and its first block.
+    /// Gives the sandbox home's largest PID, and its first block.
     pub fn begin(&mut self, proc: &Path, setup: &Setup) -> Result<()> {
         // Before Linux 6.14 there is one limit for the whole machine, which is not ours to change.
         let pid_max = setup.pid_max.to_string();
@@ -93,7 +88,7 @@ impl Numbering {
     }
 
     /// Takes further blocks, and returns what home has to hear.
-    pub fn add(&mut self, blocks: Blocks) -> Vec<HouseEvent> {
+    pub fn add(&mut self, blocks: Blocks) -> Vec<SandboxEvent> {
         match blocks {
             Blocks::Next(block) => {
                 self.used.extend(self.spare.replace(block));
@@ -102,7 +97,7 @@ impl Numbering {
             Blocks::Earlier(blocks) => self.used.extend(blocks),
         }
         let empty = self.used.extract_if(.., |block| !block.clone().any(next_pid::is_in_use));
-        empty.map(|block| HouseEvent::PidsUnused { first: block.start }).collect()
+        empty.map(|block| SandboxEvent::PidsUnused { first: block.start }).collect()
     }
 
     /// Looks at the counter. Returns the time until the next look, ms, and whether home is to be asked for a block.

@@ -1,15 +1,14 @@
-//! Makes the orphans among the guests, each in its session. A session is entered by birth only (setsid(2)).
+//! Makes the orphans among the guests, each in its session. A session is entered only by a fork (setsid(2)).
 //!
-//! | the session | who bears the orphan |
+//! | the session | who forks the orphan |
 //! |---|---|
 //! | is that of the job's ancestors | a child of the last ancestor, which ends at once |
-//! | has a guest in the house | a child of that guest, which ends at once |
+//! | has a guest in the sandbox | a child of that guest, which ends at once |
 //! | is led by a zombie | that one, before it ends |
 //! | has lost its leader | a process with the leader's number, which ends at once |
 //!
 //! The orphan is then a child of PID 1.
 
-use super::protocol::Setup;
 use anyhow::{Context, Result, bail};
 use checkpoint::image::ZombieImage;
 use checkpoint::inspect::relations::Relation;
@@ -23,13 +22,14 @@ use nix::unistd::{Pid, pipe2, setsid};
 use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::{Read, Write};
+use wire::sandbox::Setup;
 
 /// Longest text of a failure, bytes. The text is written at once.
 const MAX_TEXT: usize = 4096;
 
 /// The maker of a process whose parent is no guest.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Bearer {
+pub enum Forker {
     /// The last of the stand-ins for its ancestors, or PID 1.
     Ancestor,
     /// A passing child of that ancestor.
@@ -40,27 +40,27 @@ pub enum Bearer {
     Leader(i32),
 }
 
-/// The processes without a parent among the guests, by those who bear them.
-pub struct Tops(BTreeMap<Bearer, Vec<usize>>);
+/// The processes without a parent among the guests, by those who fork them.
+pub struct Tops(BTreeMap<Forker, Vec<usize>>);
 
 impl Tops {
     /// `all`: the guests, followed by their zombies. `there`: the PIDs of those that exist already.
     pub fn of(all: &[Relation], there: &[i32], setup: &Setup) -> Tops {
         let bearer = |&Relation { pid, sid, .. }: &Relation| {
-            let is_inherited = setup.ancestors.iter().any(|kin| kin.sid == sid || kin.pid == sid);
+            let is_inherited = setup.ancestors.iter().any(|ids| ids.sid == sid || ids.pid == sid);
             let knows_way =
                 |other: &&Relation| other.sid == sid && (other.pid == sid || there.contains(&other.pid));
             let needs_no_session = sid <= 1 || sid == pid || is_inherited;
             match all.iter().find(knows_way) {
                 _ if needs_no_session && (pid == setup.root.pid || setup.ancestors.is_empty()) => {
-                    Bearer::Ancestor
+                    Forker::Ancestor
                 }
-                _ if needs_no_session => Bearer::Passing,
-                Some(guest) => Bearer::Guest(guest.pid),
-                None => Bearer::Leader(sid),
+                _ if needs_no_session => Forker::Passing,
+                Some(guest) => Forker::Guest(guest.pid),
+                None => Forker::Leader(sid),
             }
         };
-        let mut tops: BTreeMap<Bearer, Vec<usize>> = BTreeMap::new();
+        let mut tops: BTreeMap<Forker, Vec<usize>> = BTreeMap::new();
         for (who, top) in all.iter().enumerate().filter(|(_, one)| one.ppid == 0 && !there.contains(&one.pid))
         {
             tops.entry(bearer(top)).or_default().push(who);
@@ -68,32 +68,32 @@ impl Tops {
         Tops(tops)
     }
 
-    /// Whether the ancestors have anybody to bear.
+    /// Whether the ancestors have anybody to fork.
     pub fn need_ancestors(&self) -> bool {
-        self.0.keys().any(|bearer| !matches!(bearer, Bearer::Guest(_)))
+        self.0.keys().any(|bearer| !matches!(bearer, Forker::Guest(_)))
     }
 
     /// Whether `spawn` is called for this process in one that ends at once.
     pub fn is_fostered(&self, who: usize) -> bool {
-        self.0.iter().any(|(bearer, tops)| *bearer != Bearer::Ancestor && tops.contains(&who))
+        self.0.iter().any(|(bearer, tops)| *bearer != Forker::Ancestor && tops.contains(&who))
     }
 
-    /// Makes the processes that no guest bears. `spawn` makes one, by its place.
-    pub fn bear_first(&self, spawn: &dyn Fn(usize) -> Result<()>) -> Result<()> {
+    /// Makes the processes that no guest forks. `spawn` makes one, by its place.
+    pub fn fork_first(&self, spawn: &dyn Fn(usize) -> Result<()>) -> Result<()> {
         self.0.iter().try_for_each(|(bearer, tops)| {
-            let births = || tops.iter().try_for_each(|&who| spawn(who));
+            let fork_all = || tops.iter().try_for_each(|&who| spawn(who));
             match *bearer {
-                Bearer::Ancestor => births(),
-                Bearer::Passing => through(None, &births, &|| exit_now(0)).map(reap),
-                Bearer::Guest(_) => Ok(()),
-                Bearer::Leader(session) => through(Some(session), &births, &|| exit_now(0)).map(reap),
+                Forker::Ancestor => fork_all(),
+                Forker::Passing => through(None, &fork_all, &|| exit_now(0)).map(reap),
+                Forker::Guest(_) => Ok(()),
+                Forker::Leader(session) => through(Some(session), &fork_all, &|| exit_now(0)).map(reap),
             }
         })
     }
 
     /// Makes the orphans of the calling process, which is the guest `pid` and in its session.
-    pub fn bear_for(&self, pid: i32, spawn: &dyn Fn(usize) -> Result<()>) -> Result<()> {
-        let Some(tops) = self.0.get(&Bearer::Guest(pid)) else { return Ok(()) };
+    pub fn fork_for(&self, pid: i32, spawn: &dyn Fn(usize) -> Result<()>) -> Result<()> {
+        let Some(tops) = self.0.get(&Forker::Guest(pid)) else { return Ok(()) };
         through(None, &|| tops.iter().try_for_each(|&who| spawn(who)), &|| exit_now(0)).map(reap)
     }
 
@@ -104,20 +104,20 @@ impl Tops {
         user: u32,
         spawn: &dyn Fn(usize) -> Result<()>,
     ) -> Option<Result<()>> {
-        let tops = self.0.get(&Bearer::Guest(zombie.pid))?;
-        let births = || tops.iter().try_for_each(|&who| spawn(who));
-        Some(through(Some(zombie.pid), &births, &|| end_as(zombie, user)).map(drop))
+        let tops = self.0.get(&Forker::Guest(zombie.pid))?;
+        let fork_all = || tops.iter().try_for_each(|&who| spawn(who));
+        Some(through(Some(zombie.pid), &fork_all, &|| end_as(zombie, user)).map(drop))
     }
 }
 
-/// Calls `births` and `end` in a child, and returns that as a zombie. It leads `session`, and has its number.
-fn through(session: Option<i32>, births: &dyn Fn() -> Result<()>, end: &dyn Fn()) -> Result<i32> {
+/// Calls `fork_all` and `end` in a child, and returns that as a zombie. It leads `session`, and has its number.
+fn through(session: Option<i32>, fork_all: &dyn Fn() -> Result<()>, end: &dyn Fn()) -> Result<i32> {
     // The orphans may keep the pipe open.
     let (ours, theirs) = pipe2(OFlag::O_CLOEXEC | OFlag::O_NONBLOCK).context("cannot make a pipe")?;
     let Side::Parent(child) = fork(0, session).context("cannot make the parent of an orphan")? else {
         drop(ours);
         let led = session.map_or(Ok(()), |_| setsid().map(drop).context("cannot make a session"));
-        match led.and_then(|()| births()) {
+        match led.and_then(|()| fork_all()) {
             Ok(()) => end(),
             Err(error) => {
                 let text = format!("{error:#}").into_bytes();

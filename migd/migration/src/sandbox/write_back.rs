@@ -6,9 +6,8 @@
 //! its death ends such waits.
 
 use std::fs::File;
-use std::io;
-use std::thread;
 use std::time::Duration;
+use std::{io, thread};
 
 /// The pause from the end of one write-back to the next.
 const PAUSE: Duration = Duration::from_secs(1);

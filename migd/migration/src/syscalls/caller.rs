@@ -1,7 +1,8 @@
 //! Facts about the thread that makes a call.
 
 use linux::fd::pidfd_open;
-use linux::proc::{process_of, status::Status};
+use linux::proc::process_of;
+use linux::proc::status::Status;
 use nix::errno::Errno;
 use std::os::fd::OwnedFd;
 

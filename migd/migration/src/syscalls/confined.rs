@@ -1,11 +1,11 @@
-//! Guests that are in a sandbox of landlock(7).
+//! Guests that are in a Landlock domain.
 //!
-//! The rules of a sandbox cannot be read, so only the deputy has them. Such a guest computes, makes threads and uses the
+//! The rules of a domain cannot be read, so only the deputy has them. Such a guest computes, makes threads and uses the
 //! files that it has open. It goes home for each call that the rules might refuse, and the kernel there decides.
 
-use super::policy::{Rule, What, When};
+use super::policy::{self, Rule, What, When};
 
-/// Calls that Landlock judges and that other guests make without a word (security/landlock).
+/// Calls that Landlock judges and that other guests make unreported (security/landlock).
 const JUDGED: [(&str, i64); 21] = [
     ("open", libc::SYS_open),
     ("openat", libc::SYS_openat),
@@ -44,7 +44,7 @@ pub fn rules(usual: Vec<Rule>) -> Vec<Rule> {
 
 /// The reason for which such a guest goes home with a call. `None`: the call is treated as that of any guest.
 pub fn needs_home(nr: i64) -> Option<String> {
-    let rule = judged().find(|rule| rule.nr == nr).or(super::policy::rule(nr).copied())?;
+    let rule = judged().find(|rule| rule.nr == nr).or(policy::rule(nr).copied())?;
     let is_free = matches!(
         rule.what,
         What::Clone3 | What::Return | What::Uname | What::ParentPid | What::ProcessGroup | What::Session

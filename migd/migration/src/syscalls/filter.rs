@@ -7,8 +7,10 @@
 //!
 //! The kernel compiles the program for each guest, mostly in its freeze, and needs a microsecond for two instructions.
 
-use super::policy::{CARRIED_OPTIONS, MEMORY, Native, RULES, Rule, SPECIAL, When};
+use super::confined;
+use super::policy::{self, MEMORY, Native, RULES, Rule, SPECIAL, When};
 use linux::seccomp::{ARCH_X86_64, Call};
+use net::options::CARRIED_OPTIONS;
 
 /// `struct sock_filter`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -20,23 +22,35 @@ pub struct Instruction {
 }
 
 const LD: u16 = (libc::BPF_LD | libc::BPF_W | libc::BPF_ABS) as u16;
+
 const JEQ: u16 = (libc::BPF_JMP | libc::BPF_JEQ | libc::BPF_K) as u16;
+
 const JGE: u16 = (libc::BPF_JMP | libc::BPF_JGE | libc::BPF_K) as u16;
+
 const JSET: u16 = (libc::BPF_JMP | libc::BPF_JSET | libc::BPF_K) as u16;
+
 const JA: u16 = (libc::BPF_JMP | libc::BPF_JA) as u16;
+
 const AND: u16 = (libc::BPF_ALU | libc::BPF_AND | libc::BPF_K) as u16;
+
 const RET: u16 = (libc::BPF_RET | libc::BPF_K) as u16;
 
 const ALLOW: u32 = 0x7fff_0000;
+
 const NOTIFY: u32 = 0x7fc0_0000;
+
 const ERRNO: u32 = 0x0005_0000;
 
 /// Offsets in `struct seccomp_data`.
 const NR: u32 = 0;
+
 const ARCH: u32 = 4;
+
 const IP: u32 = 8;
+
 /// `__X32_SYSCALL_BIT`.
 const X32: u32 = 0x4000_0000;
+
 const PAGE: u64 = 4096;
 
 /// Low and high word of an argument.
@@ -52,6 +66,7 @@ const fn high(arg: u8) -> u32 {
 /// file system, 0x12 block device, 0x89 socket; btrfs, FAT, f2fs, bcachefs, Ceph.
 const REQUEST_TYPES: [u32; 12] =
     [0x5400, 0x6600, 0x5800, 0x7600, 0x1500, 0x1200, 0x8900, 0x9400, 0x7200, 0xf500, 0xbc00, 0x9700];
+
 /// Requests of these types that are the kernel's own business: FIOCLEX, FIONCLEX. FICLONE and
 /// FICLONERANGE fail here: `cp` tries the first for each file, and then has home copy it.
 const LOCAL_REQUESTS: [u32; 4] = [0x5451, 0x5450, 0x4004_9409, 0x4020_940d];
@@ -62,9 +77,9 @@ pub fn program(own: i32, stub: u64, native: Native) -> Vec<Instruction> {
     assemble(own, &rules(native), Some(stub))
 }
 
-/// The filter of a guest that is [confined](super::confined). It spares no address, as the guest could put code there.
+/// The filter of a guest that is [`confined`]. It spares no address, as the guest could put code there.
 pub fn of_confined(own: i32, native: Native) -> Vec<Instruction> {
-    assemble(own, &super::confined::rules(rules(native)), None)
+    assemble(own, &confined::rules(rules(native)), None)
 }
 
 fn rules(native: Native) -> Vec<Rule> {
@@ -111,7 +126,7 @@ fn spans(rules: &[Rule]) -> Vec<Span> {
 /// Whether the filter reports a call that names no process. `lacks_sockets`: sockets of the job have stayed at home.
 pub fn reports(call: &Call, lacks_sockets: bool) -> bool {
     let native = Native { sockets: !lacks_sockets, ..Native::default() };
-    let rule = super::policy::rule(call.nr).and_then(|rule| native.narrow(rule));
+    let rule = policy::rule(call.nr).and_then(|rule| native.narrow(rule));
     run(&assemble(0, rule.as_slice(), None), call.arch, call.nr, call.behind, call.args) == NOTIFY
 }
 
@@ -369,7 +384,7 @@ mod tests {
     fn unlisted_calls_are_native_and_listed_ones_are_told() {
         for nr in 0..600 {
             let native = Native { sockets: true, ..Native::default() };
-            let rule = super::super::policy::rule(nr).and_then(|rule| native.narrow(rule));
+            let rule = crate::syscalls::policy::rule(nr).and_then(|rule| native.narrow(rule));
             let (listed, always) = (rule.is_some(), rule.is_some_and(|rule| rule.when == When::Always));
             if !listed {
                 assert!(decide(nr, [0; 6]), "{nr}");
@@ -438,7 +453,7 @@ mod tests {
 
     #[test]
     fn native_answers_are_not_told() {
-        let shared = super::super::Reported { seeks: true, listings: false };
+        let shared = crate::syscalls::policy::Reported { seeks: true, listings: false };
         let native =
             Native { parent: true, group: true, session: true, children: true, shared, ..Native::default() };
         let program = program(OWN, STUB, native);

@@ -1,7 +1,8 @@
 //! Lets calls that wait for the supervisor go when their threads are frozen.
 
+use super::policy::{self, Rule};
 use super::retries::Receipts;
-use super::{Shared, Supervisor, policy};
+use super::{Supervision, Supervisor};
 use checkpoint::tracee::{Pause, Stopping, Tracee, TraceeError, Turn, set_supervision};
 use linux::seccomp::{self, Answer, Call};
 use std::collections::{HashMap, HashSet};
@@ -10,7 +11,7 @@ use std::sync::{Arc, Weak};
 
 /// Threads that wait in a call.
 #[derive(Default)]
-pub(super) struct Waiting {
+pub struct Waiting {
     /// By thread: notifications that were taken and are not answered yet.
     pub calls: HashMap<i32, u64>,
     /// By notification: how a signal ends a call that [sleeps](super::sleep).
@@ -50,15 +51,15 @@ pub fn freeze<'a>(
 
 /// Lets the calling thread begin to follow the memory of guests that wait in a call, as each one does that asks for a retreat.
 pub fn admit_trackers(supervisors: &[Supervisor]) {
-    let all: Vec<Weak<Shared>> = supervisors.iter().map(|it| Arc::downgrade(&it.shared)).collect();
+    let all: Vec<Weak<Supervision>> = supervisors.iter().map(|it| Arc::downgrade(&it.shared)).collect();
     set_supervision(Box::new(move |stop| {
-        let living: Vec<Arc<Shared>> = all.iter().filter_map(Weak::upgrade).collect();
+        let living: Vec<Arc<Supervision>> = all.iter().filter_map(Weak::upgrade).collect();
         stop_with(living.iter(), stop)
     }));
 }
 
 fn stop_with<'a>(
-    supervisors: impl Iterator<Item = &'a Arc<Shared>>,
+    supervisors: impl Iterator<Item = &'a Arc<Supervision>>,
     stop: &mut Stopping<'_>,
 ) -> Result<Tracee, TraceeError> {
     let freezing: Vec<Freezing<'_>> = supervisors.map(|shared| Freezing::begin(shared)).collect();
@@ -79,14 +80,14 @@ pub fn pause<'a>(pause: &mut Pause, pids: &[i32], supervisors: impl Iterator<Ite
 
 /// Whether a supervisor decides on the call with this number, which would never wait by itself.
 pub fn is_told(number: i64) -> bool {
-    policy::rule(number).is_some_and(policy::Rule::never_waits_here)
+    policy::rule(number).is_some_and(Rule::never_waits_here)
 }
 
 /// Marks a freeze. As long as this lives, calls of interrupted threads are let go.
-struct Freezing<'a>(&'a Shared);
+struct Freezing<'a>(&'a Supervision);
 
 impl Freezing<'_> {
-    fn begin(shared: &Shared) -> Freezing<'_> {
+    fn begin(shared: &Supervision) -> Freezing<'_> {
         shared.waiting().interrupted = Some(HashSet::new());
         Freezing(shared)
     }
@@ -110,9 +111,9 @@ impl Drop for Freezing<'_> {
     }
 }
 
-impl Shared {
+impl Supervision {
     /// Notes that a call waits. `false`: a freeze has interrupted its thread, and the call is let go.
-    pub(super) fn admit(&self, call: &Call) -> bool {
+    pub fn admit(&self, call: &Call) -> bool {
         let mut waiting = self.waiting();
         if waiting.interrupted.as_ref().is_some_and(|interrupted| interrupted.contains(&call.tid)) {
             let _ = seccomp::answer(self.listener.as_fd(), call.id, waiting.release(call.tid, call.id));

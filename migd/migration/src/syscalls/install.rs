@@ -1,16 +1,17 @@
 //! Puts the filter into a guest that is being built.
 
-use super::filter;
-use super::policy::Native;
-use crate::sandbox::Kin;
+use super::filter::{self, Instruction};
+use super::policy::{Differences, Native, Reported};
 use anyhow::{Context, Result};
 use checkpoint::tracee::Tracee;
 use linux::fd::copy_of;
 use linux::seccomp;
 use nix::errno::Errno;
 use std::os::fd::OwnedFd;
+use wire::sandbox::ProcessIds;
 
 const PAGE: usize = 4096;
+
 /// Length of `struct sock_fprog`.
 const FPROG: usize = 16;
 
@@ -18,15 +19,15 @@ const FPROG: usize = 16;
 #[derive(Debug, Clone, Default)]
 pub struct LeftAtHome {
     /// How this node differs from home.
-    pub differences: crate::host::Differences,
+    pub differences: Differences,
     /// Sockets of the job stay.
     pub sockets: bool,
     /// The calls that are told because of shared open files.
-    pub reported: super::Reported,
+    pub reported: Reported,
 }
 
 impl LeftAtHome {
-    fn native(&self, pid: i32, home: &Kin) -> Native {
+    fn native(&self, pid: i32, home: &ProcessIds) -> Native {
         Native {
             differences: self.differences,
             sockets: !self.sockets,
@@ -40,19 +41,19 @@ impl LeftAtHome {
 /// related there. To be called while the guest still has the right to install a filter (CAP_SYS_ADMIN), and
 /// with the stub in it: calls from the stub's code page are not filtered, so that the rest can still be
 /// injected.
-pub fn install(tracee: &mut Tracee, home: &Kin, left: &LeftAtHome) -> Result<OwnedFd> {
+pub fn install(tracee: &mut Tracee, home: &ProcessIds, left: &LeftAtHome) -> Result<OwnedFd> {
     let (stub, _) = tracee.stub_range().context("the guest has no stub")?;
     let native = Native { children: true, ..left.native(tracee.pid(), home) };
     put(tracee, &filter::program(home.pid, stub, native))
 }
 
-/// Like [`install`], for a guest that is in a sandbox of landlock(7) at home.
-pub fn install_confined(tracee: &mut Tracee, home: &Kin, left: &LeftAtHome) -> Result<OwnedFd> {
+/// Like [`install`], for a guest that is in a Landlock domain at home.
+pub fn install_confined(tracee: &mut Tracee, home: &ProcessIds, left: &LeftAtHome) -> Result<OwnedFd> {
     tracee.suspend_filters()?;
     put(tracee, &filter::of_confined(home.pid, left.native(tracee.pid(), home)))
 }
 
-fn put(tracee: &mut Tracee, program: &[filter::Instruction]) -> Result<OwnedFd> {
+fn put(tracee: &mut Tracee, program: &[Instruction]) -> Result<OwnedFd> {
     let instructions = filter::to_bytes(program);
     if FPROG + instructions.len() <= Tracee::SCRATCH_LEN {
         let at = tracee.scratch();
@@ -69,12 +70,7 @@ fn put(tracee: &mut Tracee, program: &[filter::Instruction]) -> Result<OwnedFd> 
     Ok(listener)
 }
 
-fn load(
-    tracee: &mut Tracee,
-    at: u64,
-    program: &[filter::Instruction],
-    instructions: &[u8],
-) -> Result<OwnedFd> {
+fn load(tracee: &mut Tracee, at: u64, program: &[Instruction], instructions: &[u8]) -> Result<OwnedFd> {
     // struct sock_fprog: length, padding, pointer.
     let mut bytes = (program.len() as u64).to_le_bytes().to_vec();
     bytes.extend_from_slice(&(at + FPROG as u64).to_le_bytes());

@@ -1,23 +1,24 @@
 //! Calls that a deputy or the supervisor carries out, and that must therefore not be repeated.
 //!
-//! A freeze lets waiting calls go, and they are made again. A pinned call is passed over: the freeze waits until home has
-//! answered it. A deputy is not asked once home has ordered a freeze, and all other questions of such calls must be named in
-//! `Question::holds_freeze_up`.
+//! A freeze lets waiting calls go, and they are made again. A pinned call is passed over: the freeze waits until home has answered
+//! it. A deputy is not asked once home has ordered a freeze, and all other questions of such calls must have
+//! [`wire::parcel::Traits::holds_freeze`].
 
-use super::{Outcome, Shared, memory};
+use super::{Outcome, Supervision};
+use linux::process_vm as memory;
 use linux::seccomp::{self, Answer, Call};
 use nix::errno::Errno;
 use std::os::fd::AsFd;
 
 /// A call that no freeze lets go. When this is dropped, the call waits as any other.
-pub(super) struct Pinned<'a> {
-    shared: &'a Shared,
+pub struct Pinned<'a> {
+    shared: &'a Supervision,
     call: Option<Call>,
 }
 
-impl Shared {
+impl Supervision {
     /// Decides about a call that would fail if it were made again, as `decide` carries it out.
-    pub(super) fn once(&self, call: &Call, decide: impl FnOnce() -> Outcome) -> Outcome {
+    pub fn once(&self, call: &Call, decide: impl FnOnce() -> Outcome) -> Outcome {
         let Some(pinned) = self.pin(call) else { return Outcome::Nothing };
         match decide() {
             Outcome::Answer(answer) => {
@@ -30,7 +31,7 @@ impl Shared {
 
     /// Ends a call with `value`, and with bytes in its memory. A call that is made again would take these for its arguments, and
     /// a thread that has gone on uses the memory for something else.
-    pub(super) fn fill(&self, call: &Call, address: u64, bytes: &[u8], value: i64) {
+    pub fn fill(&self, call: &Call, address: u64, bytes: &[u8], value: i64) {
         if let Some(pinned) = self.pin(call) {
             pinned.answer(
                 memory::write(call.tid, address, bytes)
@@ -40,14 +41,14 @@ impl Shared {
     }
 
     /// Keeps the kernel from repeating a call that has had an effect.
-    pub(super) fn secure_answer(&self, call: &Call) {
+    pub fn secure_answer(&self, call: &Call) {
         if linux::kernel::version() < (6, 18) {
             seccomp::deepen_sleep(self.listener.as_fd(), call.id);
         }
     }
 
     /// Pins a call. `None`: it has been let go.
-    pub(super) fn pin(&self, call: &Call) -> Option<Pinned<'_>> {
+    pub fn pin(&self, call: &Call) -> Option<Pinned<'_>> {
         let mut waiting = self.waiting();
         (waiting.calls.get(&call.tid) == Some(&call.id)).then(|| {
             waiting.calls.remove(&call.tid);
@@ -62,7 +63,6 @@ impl Pinned<'_> {
         self.call = None;
     }
 
-    /// Ends the call.
     pub fn answer(mut self, answer: Answer) {
         if let Some(call) = self.call.take() {
             self.shared.secure_answer(&call);

@@ -11,13 +11,22 @@
 //! anything, so they may do more than the processes that have come ([`What::Own`]). A filter cannot see arguments
 //! that are only in memory (paths, structures).
 
-use crate::sandbox::Kin;
+use What::{
+    Affinity, Clone3, Control, CopyBytes, Exec, FileSystem, Flush, Fork, HomeSocket, Ids, Ioctl, Ipc, Link,
+    Lock, Map, Network, NewWatcher, Own, OwnSelf, OwnThread, ParentPid, ProcessGroup, ProtectionKey, Queue,
+    Relative, Retreat, Session, SetOption, Settings, Splice, Uring, Watch,
+};
+use When::{
+    Always, Device, DeviceRequest, HasAddress, In, Prlimit, Process, SharedFile, SocketOption, UnlessIs,
+    UnlessOwnProcess, UnlessSelf, UnlessSelfOrZero,
+};
 use linux::proc::status::Status;
+use serde::{Deserialize, Serialize};
+use wire::sandbox::ProcessIds;
 
 /// When a call is told to the supervisor.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum When {
-    /// Always.
     Always,
     /// clone(2): unless it makes a thread.
     Process,
@@ -38,7 +47,7 @@ pub enum When {
     UnlessOwnProcess(u32),
     /// prlimit(2): if it asks about another process, or sets a limit (which would be lost on the way home).
     Prlimit,
-    /// setsockopt(2): unless the option is one of [`CARRIED_OPTIONS`].
+    /// setsockopt(2): unless the option is one of [`net::options::CARRIED_OPTIONS`].
     SocketOption,
     /// mmap(2): if the mapping is shared and of a file.
     SharedFile,
@@ -56,46 +65,46 @@ pub enum What {
     Retreat,
     /// fork(2) and its like: native if [`makes_plain_child`].
     Fork,
-    /// A shared mapping of a file: see [`super::mappings`].
+    /// A shared mapping of a file: see `resources::mappings::host`.
     Map,
-    /// splice(2) and its like: see [`super::descriptors::splice`].
+    /// splice(2) and its like: see `resources::files::host::copies::splice`.
     Splice,
-    /// sendfile(2) and copy_file_range(2): see [`super::descriptors::copy`].
+    /// sendfile(2) and copy_file_range(2): see `resources::files::host::copies::copy`.
     CopyBytes,
-    /// lseek(2) or getdents(2): see [`super::shared_files`].
+    /// lseek(2) or getdents(2): see `resources::files::host::shared`.
     Position,
     /// rt_sigreturn(2): see [`super::retries`].
     Return,
-    /// linkat(2): see [`super::fd_paths::link`].
+    /// linkat(2): see `resources::files::host::links::link`.
     Link,
     /// pkey_alloc(2): native if the process can come home with a protection key.
     ProtectionKey,
-    /// inotify_init(2): see [`super::watches`].
+    /// inotify_init(2): see `resources::files::host::watches`.
     NewWatcher,
-    /// A call on a socket: see [`super::network`].
+    /// A call on a socket: see `resources::sockets::host::internet`.
     Network,
-    /// A change of what an inotify watches: see [`super::watches`].
+    /// A change of what an inotify watches: see `resources::files::host::watches`.
     Watch,
-    /// statfs(2) or fstatfs(2): see [`super::file_system`].
+    /// statfs(2) or fstatfs(2): see `resources::files::host::file_system`.
     FileSystem,
-    /// A setting that the process brings home: see [`super::settings`].
+    /// A setting that the process brings home: see `resources::processes::settings`.
     Settings,
-    /// sched_setaffinity(2): see [`super::affinity`].
+    /// sched_setaffinity(2): see `resources::system::affinity`.
     Affinity,
     /// Native if the call changes no id, else [`What::Retreat`].
     Ids,
-    /// adjtimex(2): native if it [only reads](super::settings::reads_clock), else [`What::Retreat`].
+    /// adjtimex(2): native if it only reads (`settings::reads_clock`), else [`What::Retreat`].
     Clock,
     /// execve(2), or execveat(2): see [`super::program`].
     Exec,
-    /// Native for a process that was born here, if this argument is 0 or names the process itself, and if it names (in
-    /// setpgid(2)) a child that was born here. A process from home changes itself together with its deputy.
+    /// Native for a process that was forked here, if this argument is 0 or names the process itself, and if it names (in
+    /// setpgid(2)) a child that was forked here. A process from home changes itself together with its deputy.
     Own(u8),
     /// Like [`What::Own`], without an argument that names a process.
     OwnSelf,
-    /// uname(2): see [`super::uname`].
+    /// uname(2): see `resources::system::uname`.
     Uname,
-    /// capget(2): [`What::Retreat`] for guests that have the capability of [`crate::host::shield`].
+    /// capget(2): [`What::Retreat`] for guests that have the capability of `resources::system::shield`.
     Capabilities,
     /// getppid(2).
     ParentPid,
@@ -106,30 +115,30 @@ pub enum What {
     /// clone3(2): native for a thread, else like [`What::Fork`].
     Clone3,
     /// Native if the argument is a thread of the job (and, for [`When::UnlessOwnProcess`], names a thread at all).
-    /// Settings of others are [`super::errands`]; the rest is [`What::Retreat`].
+    /// Settings of others are [`super::deputy_calls`]; the rest is [`What::Retreat`].
     OwnThread(u8),
     /// Native if the first argument is a process of the same subtree, or a group that was made here, else
-    /// see [`super::errands`].
+    /// see [`super::deputy_calls`].
     Relative,
-    /// A request of a file: see [`super::device`].
+    /// A request of a file: see `resources::terminal::host`.
     Ioctl,
-    /// flock(2) or fcntl(2): see [`super::locks`].
+    /// flock(2) or fcntl(2): see `resources::locks::host`.
     Lock,
-    /// A call of io_uring(7): see [`super::urings`].
+    /// A call of io_uring(7): see `resources::system::urings`.
     Uring,
-    /// prctl(2): native if a process that was born here asks for a signal at its parent's end, else [`What::Retreat`].
+    /// prctl(2): native if a process that was forked here asks for a signal at its parent's end, else [`What::Retreat`].
     Control,
-    /// A call on a semaphore set, message queue or segment: see [`super::ipc`].
+    /// A call on a semaphore set, message queue or segment: see `resources::ipc::system_v_calls`.
     Ipc,
-    /// shmat(2) or shmdt(2): see [`super::segments`].
+    /// shmat(2) or shmdt(2): see `resources::ipc::segment_calls`.
     Segment,
-    /// A call on a POSIX message queue: see [`super::queues`].
+    /// A call on a POSIX message queue: see `resources::ipc::queue_calls`.
     Queue,
-    /// sync(2) or syncfs(2): see [`super::file_system::flush`].
+    /// sync(2) or syncfs(2): see `resources::files::host::file_system::flush`.
     Flush,
-    /// setsockopt(2): native for [`CARRIED_OPTIONS`], else [`What::Retreat`].
+    /// setsockopt(2): native for [`net::options::CARRIED_OPTIONS`], else [`What::Retreat`].
     SetOption,
-    /// A call that is native unless its socket has stayed at home: see [`super::home_sockets`].
+    /// A call that is native unless its socket has stayed at home: see `resources::sockets::host::forwarded`.
     HomeSocket,
 }
 
@@ -137,7 +146,7 @@ pub enum What {
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Native {
     /// The differences from home, without which further answers are right.
-    pub differences: crate::host::Differences,
+    pub differences: Differences,
     /// The parent: getppid(2).
     pub parent: bool,
     /// The guest's own process group.
@@ -149,12 +158,12 @@ pub struct Native {
     /// All sockets of the job are here.
     pub sockets: bool,
     /// The calls that are told all the same, as processes elsewhere share open files.
-    pub shared: super::Reported,
+    pub shared: Reported,
 }
 
 impl Native {
     /// Finds the answers that are right for process `pid`, which is related at home as `home` says.
-    pub fn of(pid: i32, home: &Kin) -> Native {
+    pub fn of(pid: i32, home: &ProcessIds) -> Native {
         let Ok(status) = Status::read(pid) else { return Native::default() };
         let is = |number: i32, found: Option<i32>| number > 0 && found == Some(number);
         let inside = |key| status.numbers(key).last().map(|&number| number as i32);
@@ -193,27 +202,26 @@ impl Native {
     }
 }
 
-/// The rule for one system call.
 #[derive(Debug, Clone, Copy)]
 pub struct Rule {
     /// The call's number (x86-64).
     pub nr: i64,
-    /// The call's name.
     pub name: &'static str,
     /// When the supervisor is told of the call.
     pub when: When,
-    /// The supervisor's action for the call.
     pub what: What,
 }
 
 /// Commands of fcntl(2) for flags, record and open-file-description locks, owners and signals of a file, leases and
 /// notices, sizes of pipes, seals: 3, 4 GETFL, SETFL; 5 to 8 GETLK, SETLK, SETLKW, SETOWN; 10, 11 SETSIG, GETSIG; 15 SETOWN_EX; 36 to 38 OFD
 /// locks; 1024 to 1026 SETLEASE, GETLEASE, NOTIFY; 1031, 1032 SETPIPE_SZ, GETPIPE_SZ; 1033 ADD_SEALS.
-pub const FCNTL: &[u32] = &[3, 4, 5, 6, 7, 8, 10, 11, 15, 36, 37, 38, 1024, 1025, 1026, 1031, 1032, 1033];
+const FCNTL: &[u32] = &[3, 4, 5, 6, 7, 8, 10, 11, 15, 36, 37, 38, 1024, 1025, 1026, 1031, 1032, 1033];
+
 /// Options of prctl(2) that change identity, rights or what a restore in the deputy does not carry:
 /// PDEATHSIG, DUMPABLE, KEEPCAPS, SECCOMP, CAPBSET_DROP, TSC, SECUREBITS, MM, CHILD_SUBREAPER, NO_NEW_PRIVS,
 /// CAP_AMBIENT, SPECULATION, IO_FLUSHER, SYSCALL_USER_DISPATCH, SCHED_CORE, MDWE, PTRACER.
 const PRCTL: &[u32] = &[1, 4, 8, 22, 24, 26, 28, 35, 36, 38, 47, 53, 57, 59, 62, 65, 0x5961_6d61];
+
 /// Codes of arch_prctl(2) for CPUID faulting, permission for large register state (AMX), and shadow stacks.
 const ARCH_PRCTL: &[u32] = &[0x1012, 0x1022, 0x1023, 0x1024, 0x1025, 0x5001, 0x5002, 0x5003, 0x5004, 0x5005];
 
@@ -227,26 +235,19 @@ const ALARMS: &[u32] = &[libc::CLOCK_REALTIME_ALARM as u32, libc::CLOCK_BOOTTIME
 /// Flags with which linkat(2) can name an open file: AT_SYMLINK_FOLLOW, AT_EMPTY_PATH, and both.
 const LINKAT: &[u32] = &[0x400, 0x1000, 0x1400];
 
-/// Options of sockets that go along, by their levels (`checkpoint/src/dump/sockets/options.rs`). From asm-generic/socket.h:
-/// 2 REUSEADDR, 5 DONTROUTE, 6 BROADCAST, 7 SNDBUF, 8 RCVBUF, 9 KEEPALIVE, 10 OOBINLINE, 12 PRIORITY, 13 LINGER, 15
-/// REUSEPORT, 16 PASSCRED, 18 RCVLOWAT, 20 and 66 RCVTIMEO, 21 and 67 SNDTIMEO. From linux/tcp.h: 1 NODELAY, 2 MAXSEG, 3 CORK, 4 to 6
-/// KEEPIDLE, KEEPINTVL, KEEPCNT, 7 SYNCNT, 8 LINGER2, 9 DEFER_ACCEPT, 12 QUICKACK, 13 CONGESTION, 18 USER_TIMEOUT, 25
-/// NOTSENT_LOWAT, 36 INQ. From linux/in.h: 1 TOS, 2 TTL, 8 PKTINFO, 10 MTU_DISCOVER, 11 RECVERR, 24 BIND_ADDRESS_NO_PORT. From
-/// linux/in6.h: 16 UNICAST_HOPS, 23 MTU_DISCOVER, 25 RECVERR, 26 V6ONLY, 49 RECVPKTINFO, 67 TCLASS.
-pub const CARRIED_OPTIONS: &[(u32, &[u32])] = &[
-    (libc::SOL_SOCKET as u32, &[2, 5, 6, 7, 8, 9, 10, 12, 13, 15, 16, 18, 20, 21, 66, 67]),
-    (libc::IPPROTO_TCP as u32, &[1, 2, 3, 4, 5, 6, 7, 8, 9, 12, 13, 18, 25, 36]),
-    (libc::IPPROTO_IP as u32, &[1, 2, 8, 10, 11, 24]),
-    (libc::IPPROTO_IPV6 as u32, &[16, 23, 25, 26, 49, 67]),
-];
-
 // Not in the libc crate yet (include/uapi/asm-generic/unistd.h).
 const SYS_MAP_SHADOW_STACK: i64 = 453;
+
 const SYS_STATMOUNT: i64 = 457;
+
 const SYS_LISTMOUNT: i64 = 458;
+
 const SYS_LSM_SET_SELF_ATTR: i64 = 460;
+
 const SYS_OPEN_TREE_ATTR: i64 = 467;
+
 const SYS_FILE_GETATTR: i64 = 468;
+
 const SYS_FILE_SETATTR: i64 = 469;
 
 /// Flags of clone(2) that give a child more in common with its parent than a copy of the memory, or namespaces of its
@@ -264,6 +265,7 @@ pub const SPECIAL: u64 = 0x0000_0400 // FILES
     | 0x2000_0000 // NEWPID
     | 0x4000_0000 // NEWNET
     | 0x8000_0000; // IO
+
 /// A child with the same memory can be moved only once it runs a program of its own, for which vfork(2) waits.
 pub const MEMORY: u64 = (libc::CLONE_VM | libc::CLONE_VFORK) as u64;
 
@@ -279,16 +281,6 @@ macro_rules! rules {
         &[$(Rule { nr: $nr as i64, name: $name, when: $when, what: $what }),*]
     };
 }
-
-use What::{
-    Affinity, Clone3, Control, CopyBytes, Exec, FileSystem, Flush, Fork, HomeSocket, Ids, Ioctl, Ipc, Link,
-    Lock, Map, Network, NewWatcher, Own, OwnSelf, OwnThread, ParentPid, ProcessGroup, ProtectionKey, Queue,
-    Relative, Retreat, Session, SetOption, Settings, Splice, Uring, Watch,
-};
-use When::{
-    Always, Device, DeviceRequest, HasAddress, In, Prlimit, Process, SharedFile, SocketOption, UnlessIs,
-    UnlessOwnProcess, UnlessSelf, UnlessSelfOrZero,
-};
 
 impl Rule {
     /// Whether a call that was interrupted here cannot have been decided on: such a call is never made here,
@@ -527,6 +519,26 @@ pub fn rule(nr: i64) -> Option<&'static Rule> {
     RULES.binary_search_by_key(&nr, |rule| rule.nr).ok().map(|index| &RULES[index])
 }
 
+/// The differences between this host and home for which further calls are told.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct Differences {
+    /// uname(2) has another answer here.
+    pub kernel: bool,
+    /// Guests have the capability of `resources::system::shield`.
+    pub capabilities: bool,
+    /// This kernel cannot write home's core files.
+    pub cores: bool,
+}
+
+/// The calls that a filter reports only because of shared files.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Reported {
+    /// lseek(2) of any descriptor, as dup(2) gives a file any number.
+    pub seeks: bool,
+    /// getdents(2) of any descriptor.
+    pub listings: bool,
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -545,7 +557,7 @@ mod tests {
         let pid = std::process::id() as i32;
         let number = |call: nix::Result<nix::unistd::Pid>| call.expect("a number").as_raw();
         let (pgid, sid) = (number(nix::unistd::getpgid(None)), number(nix::unistd::getsid(None)));
-        let home = Kin { pid, ppid: nix::unistd::getppid().as_raw(), pgid, sid: sid + 1 };
+        let home = ProcessIds { pid, ppid: nix::unistd::getppid().as_raw(), pgid, sid: sid + 1 };
         let native = Native::of(pid, &home);
         assert_eq!((native.group, native.session), (pgid > 0, false));
         let narrow = |nr| native.narrow(rule(nr).expect("a rule")).map(|rule| rule.when);

@@ -1,12 +1,12 @@
-//! execve(2) of a guest that was born on its host. Its program runs here, unless it would get other rights by that: the
-//! house's files give none, so such a program is started at home.
+//! execve(2) of a guest that was forked on its host. Its program runs here, unless it would get other rights by that: the
+//! sandbox's files give none, so such a program is started at home.
 
-use super::fd_paths::descriptor_in;
+use super::caller;
+use super::paths::descriptor_in;
 use linux::path_call::path_at;
 use linux::proc::status::Status;
 use linux::seccomp::Call;
-use linux::statx;
-use linux::{apart, file_identity};
+use linux::{file_identity, private_fds, statx};
 use nix::errno::Errno;
 use nix::fcntl::{OFlag, OpenHow, ResolveFlag, open, openat2};
 use nix::sys::stat::Mode;
@@ -36,7 +36,7 @@ pub fn needs_home(call: &Call) -> Option<&'static str> {
     let ids = (effective("Uid"), effective("Gid"));
     let look = || -> Result<_, Errno> {
         // A link of `/proc` is not followed, and a program that is started by one gets no other rights.
-        let program = in_house(call.tid, &path, true)?;
+        let program = in_sandbox(call.tid, &path, true)?;
         // The look-up of the name has just brought the attributes.
         let found = statx::statx_fd(program.as_fd(), libc::AT_STATX_DONT_SYNC).map_err(|_| Errno::EIO)?;
         let is_read_by_owner = ids.0 == Some(found.stx_uid) && u32::from(found.stx_mode) & libc::S_IRUSR != 0;
@@ -46,7 +46,7 @@ pub fn needs_home(call: &Call) -> Option<&'static str> {
                 .then_some("a program that may not be read"),
         })
     };
-    apart::ask(look).ok()?
+    private_fds::ask(look).ok()?
 }
 
 /// Whether some users may run a program and not read it. Home does not send them its bytes.
@@ -59,15 +59,16 @@ pub fn only_runs(call: &Call) -> bool {
     let look = || {
         let (path, caller) = (path_of(call)?, Status::read(call.tid).ok()?);
         let found =
-            statx::statx_fd(in_house(call.tid, &path, true).ok()?.as_fd(), libc::AT_STATX_DONT_SYNC).ok()?;
-        let (uid, gid) = super::person_of(call.tid);
+            statx::statx_fd(in_sandbox(call.tid, &path, true).ok()?.as_fd(), libc::AT_STATX_DONT_SYNC)
+                .ok()?;
+        let (uid, gid) = caller::person_of(call.tid);
         let is_of_group = gid == found.stx_gid || caller.numbers("Groups").contains(&found.stx_gid);
         let class = if uid == found.stx_uid { 6 } else { 3 * u16::from(is_of_group) };
         Some(
             u32::from(found.stx_mode) & libc::S_IFMT == libc::S_IFREG && found.stx_mode >> class & 0o5 == 0o1,
         )
     };
-    apart::ask(look).unwrap_or(false)
+    private_fds::ask(look).unwrap_or(false)
 }
 
 /// Whether the program is known to need no home. Nobody is asked for that: what this node's kernel remembers of the path has to
@@ -78,13 +79,13 @@ pub fn runs_here(call: &Call) -> bool {
         let found = statx::statx_fd(program.as_fd(), libc::AT_STATX_DONT_SYNC).ok()?;
         // If home had given the program other rights since, the kernel would not remember the name.
         let gives = u32::from(found.stx_mode) & (libc::S_ISUID | libc::S_ISGID) != 0;
-        let is_root = || super::person_of(call.tid).0 == 0;
+        let is_root = || caller::person_of(call.tid).0 == 0;
         Some(!gives && !is_secret(&found) && (known_capabilities(&found) == Some(false) || is_root()))
     };
     look().unwrap_or(false)
 }
 
-/// Whether this node's kernel remembers that a path in the house of a thread leads nowhere.
+/// Whether this node's kernel remembers that a path in the sandbox of a thread leads nowhere.
 pub fn is_known_as_missing(tid: i32, path: &Path) -> bool {
     descriptor_in(path).is_none() && find_remembered(tid, path).err() == Some(Errno::ENOENT)
 }
@@ -102,16 +103,16 @@ pub fn start_of(tid: i32, path: &Path) -> PathBuf {
     std::fs::read_link(format!("/proc/{tid}/cwd")).ok().filter(fits).unwrap_or_else(|| ".".into())
 }
 
-/// Home's handle of a file in the house of a thread. `None`: the file is not home's.
+/// Home's handle of a file in the sandbox of a thread. `None`: the file is not home's.
 pub fn place_of(tid: i32, path: &Path, follows: bool) -> Result<Option<u64>, Errno> {
-    apart::ask(|| {
+    private_fds::ask(|| {
         let file = match descriptor_in(path).filter(|_| follows) {
             Some(fd) => open(
                 format!("/proc/{tid}/fd/{fd}").as_str(),
                 OFlag::O_PATH | OFlag::O_CLOEXEC,
                 Mode::empty(),
             )?,
-            None => in_house(tid, path, follows)?,
+            None => in_sandbox(tid, path, follows)?,
         };
         if !is_homes(tid, file.as_fd()) {
             return Ok(None);
@@ -120,7 +121,7 @@ pub fn place_of(tid: i32, path: &Path, follows: bool) -> Result<Option<u64>, Err
     })
 }
 
-/// The path of the program, from the root of the house.
+/// The path of the program, from the root of the sandbox.
 fn path_of(call: &Call) -> Option<PathBuf> {
     match call.nr {
         libc::SYS_execveat => path_at(call.tid, Some(call.args[0] as i32), call.args[1]),
@@ -128,7 +129,7 @@ fn path_of(call: &Call) -> Option<PathBuf> {
     }
 }
 
-/// Whether a program in the house gives a caller with these effective ids other rights.
+/// Whether a program in the sandbox gives a caller with these effective ids other rights.
 fn gives_rights(
     program: BorrowedFd<'_>,
     found: &libc::statx,
@@ -164,12 +165,12 @@ fn known_capabilities(found: &libc::statx) -> Option<bool> {
     known.get_or_insert_default().get(&key(found)).copied()
 }
 
-/// Finds a file in the house of a thread, as a place only. `follows`: a link at the end of the path is followed.
-fn in_house(tid: i32, path: &Path, follows: bool) -> Result<OwnedFd, Errno> {
+/// Finds a file in the sandbox of a thread, as a place only. `follows`: a link at the end of the path is followed.
+fn in_sandbox(tid: i32, path: &Path, follows: bool) -> Result<OwnedFd, Errno> {
     find(tid, path, if follows { OFlag::empty() } else { OFlag::O_NOFOLLOW }, ResolveFlag::empty())
 }
 
-/// Whether a file of a house is one of home's.
+/// Whether a file of a sandbox is one of home's.
 fn is_homes(tid: i32, file: BorrowedFd<'_>) -> bool {
     // This thread may have descriptors of its own, which `/proc/self` does not show.
     let device = |path: String| file_identity::of(Path::new(&path)).map(|found| found.dev).ok();

@@ -8,9 +8,11 @@
 //! A call that can sleep may have a true `EINTR`. The kernel numbers all notifications, so the result is true if no number is
 //! missing since the call was received. Otherwise the call is repeated, and fails with `EINTR` only if it would sleep.
 
-use super::{Outcome, Shared, askers, confined, filter, memory, policy};
+use super::policy::{self, Rule};
+use super::{Outcome, Supervision, askers, confined, filter};
 use checkpoint::tracee::{ThreadState, Tracee};
 use linux::bpf::interrupted;
+use linux::process_vm as memory;
 use linux::seccomp::{self, ARCH_X86_64, Call};
 use std::collections::{HashMap, HashSet};
 use std::os::fd::AsFd;
@@ -19,11 +21,15 @@ use std::time::Duration;
 
 /// Most calls that are remembered. To forget them costs at most one needless repetition of each.
 const MOST_CALLS: usize = 4096;
+
 /// Offset of the registers in a `ucontext_t`, at which the stack pointer of rt_sigreturn(2) points.
 const REGISTERS_AT: u64 = 40;
+
 /// How much of its stack a handler may use for a freeze to find its frame.
 const HANDLER_STACK: u64 = 16 << 10;
+
 const PAGE: u64 = 4096;
+
 /// How long a caller may wait for a CPU before it comes to rest in its call.
 const REST_LIMIT: Duration = Duration::from_secs(60);
 
@@ -32,7 +38,7 @@ type Registers = [[u8; 8]; libc::REG_CSGSFS as usize + 1];
 
 /// What the supervisor knows of the calls that can sleep. Calls are compared without their numbers of notification.
 #[derive(Default)]
-pub(super) struct Receipts {
+pub struct Receipts {
     /// The number of the next notification, unless one is lost.
     next: Option<u64>,
     has_lost: bool,
@@ -76,12 +82,12 @@ impl Receipts {
 }
 
 fn can_sleep(call: &Call) -> bool {
-    policy::rule(call.nr).is_some_and(policy::Rule::can_sleep)
+    policy::rule(call.nr).is_some_and(Rule::can_sleep)
 }
 
-impl Shared {
+impl Supervision {
     /// Lets a thread return from a signal handler.
-    pub(super) fn end_handler(self: &Arc<Self>, call: Call) {
+    pub fn end_handler(self: &Arc<Self>, call: Call) {
         if let Some(stack) = linux::proc::stack_of(call.tid, Duration::ZERO) {
             return self.return_through(call, Some(stack));
         }
@@ -108,7 +114,7 @@ impl Shared {
     }
 
     /// Rewrites the frames of the handlers that a freeze has met, as these may return on another node.
-    pub(super) fn repeat_below_handlers(&self, tracee: &Tracee) {
+    pub fn repeat_below_handlers(&self, tracee: &Tracee) {
         // A handler blocks its own signal. Pools of waiting threads are passed over until a call has been lost, to keep the freeze short.
         let has_lost = self.waiting().receipts.has_lost;
         let may_handle = |thread: &&ThreadState| {

@@ -3,7 +3,7 @@
 //! Home never waits, as it has other guests to answer. So it is asked again and again. The kernel lets no signal end such
 //! a call, and the supervisor does that in its place.
 
-use super::{Outcome, Shared, askers};
+use super::{Outcome, Supervision, askers};
 use checkpoint::tracee::restart;
 use linux::proc::status::Status;
 use linux::ptrace::{self, Regs, Stop};
@@ -15,14 +15,16 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 const FIRST_PAUSE: Duration = Duration::from_millis(1);
+
 const LONGEST_PAUSE: Duration = Duration::from_millis(30);
 
 /// Ends the pauses of calls when a guest has changed what they wait for.
-pub(super) struct Bell(Mutex<u64>, Condvar);
+#[derive(Default)]
+pub struct Wakeup(Mutex<u64>, Condvar);
 
-impl Bell {
-    pub const fn new() -> Bell {
-        Bell(Mutex::new(0), Condvar::new())
+impl Wakeup {
+    pub const fn new() -> Wakeup {
+        Wakeup(Mutex::new(0), Condvar::new())
     }
 
     pub fn ring(&self) {
@@ -30,7 +32,7 @@ impl Bell {
         self.1.notify_all();
     }
 
-    /// Waits for more than `heard` rings, and returns their number.
+    /// Waits until there have been more than `heard` wake-ups, and returns their number.
     fn wait(&self, heard: u64, limit: Duration) -> u64 {
         let mut rings = self.0.lock();
         self.1.wait_while_for(&mut rings, |rings| *rings == heard, limit);
@@ -38,10 +40,10 @@ impl Bell {
     }
 }
 
-impl Shared {
+impl Supervision {
     /// Runs `wait`, during which this thread does not count as an asker. Otherwise many that wait would keep the holder of a lock
     /// from asking for anything.
-    pub(super) fn aside<T>(&self, wait: impl FnOnce() -> T) -> T {
+    pub fn aside<T>(&self, wait: impl FnOnce() -> T) -> T {
         self.askers.fetch_sub(1, Ordering::AcqRel);
         let result = wait();
         self.askers.fetch_add(1, Ordering::AcqRel);
@@ -49,7 +51,7 @@ impl Shared {
     }
 
     /// Lets the kernel make a call that a signal has met already, if it is one. It fails with `EINTR` instead of sleeping.
-    pub(super) fn continues_awake(&self, call: &Call) -> bool {
+    pub fn continues_awake(&self, call: &Call) -> bool {
         let is_one = self.waiting().receipts.must_not_sleep(call);
         is_one && self.answer_and_stop(call, Answer::Continue, restart::fail_interrupted)
     }
@@ -79,21 +81,21 @@ impl Shared {
 }
 
 /// The time between the questions for one call.
-pub(super) struct Sleep<'a> {
-    shared: &'a Shared,
+pub struct Sleep<'a> {
+    shared: &'a Supervision,
     call: &'a Call,
     pause: Duration,
-    /// The bell, and its rings before the last question.
-    bell: Option<(&'a Bell, u64)>,
+    /// The wake-up, and its count before the last question.
+    wakeup: Option<(&'a Wakeup, u64)>,
     /// Signals for the whole process that the last look has found.
     found: u64,
     since: Option<Instant>,
 }
 
 impl<'a> Sleep<'a> {
-    pub fn new(shared: &'a Shared, call: &'a Call, bell: Option<&'a Bell>) -> Sleep<'a> {
-        let bell = bell.map(|bell| (bell, bell.wait(u64::MAX, Duration::ZERO)));
-        Sleep { shared, call, pause: FIRST_PAUSE, bell, found: 0, since: None }
+    pub fn new(shared: &'a Supervision, call: &'a Call, wakeup: Option<&'a Wakeup>) -> Sleep<'a> {
+        let wakeup = wakeup.map(|wakeup| (wakeup, wakeup.wait(u64::MAX, Duration::ZERO)));
+        Sleep { shared, call, pause: FIRST_PAUSE, wakeup, found: 0, since: None }
     }
 
     /// Whether the call still waits for its answer.
@@ -108,8 +110,8 @@ impl<'a> Sleep<'a> {
 
     /// Makes a pause of which the program notices nothing.
     pub fn pause(&mut self) {
-        self.shared.aside(|| match &mut self.bell {
-            Some((bell, heard)) => *heard = bell.wait(*heard, self.pause),
+        self.shared.aside(|| match &mut self.wakeup {
+            Some((wakeup, heard)) => *heard = wakeup.wait(*heard, self.pause),
             None => thread::sleep(self.pause),
         });
         self.pause = (self.pause * 2).min(LONGEST_PAUSE);

@@ -13,10 +13,13 @@ use std::time::{Duration, Instant};
 
 /// `PTRACE_O_TRACEEXEC`. The stop is told as a SIGTRAP, which a thread in execve(2) gets for nothing else.
 const O_TRACEEXEC: u64 = 1 << 4;
+
 /// How long execve(2) may take.
 const EXEC_LIMIT: Duration = Duration::from_secs(5);
+
 /// Type of the entry with the program's name in auxv(5).
 const AT_EXECFN: u64 = 31;
+
 /// Most arguments, variables and entries that are looked at on the stack of a new program, words.
 const MAX_WORDS: usize = 1 << 18;
 
@@ -110,11 +113,10 @@ fn call_again(tid: i32, other: Option<Vec<u8>>) -> Result<(), Errno> {
         at += 2;
     }
     let name = other.map_or_else(|| word(at + 1), |name| below_stack(tid, regs.rsp(), &name))?;
-    // mov eax, EXECVE; syscall; mov edi, 126; mov eax, EXIT; syscall. The end of the call that this is the stop of sets `eax`.
-    const CODE: [u8; 19] = *b"\xb8\x3b\0\0\0\x0f\x05\xbf\x7e\0\0\0\xb8\x3c\0\0\0\x0f\x05";
     let memory =
         std::fs::File::options().write(true).open(format!("/proc/{tid}/mem")).map_err(|_| Errno::ESRCH)?;
-    process_vm::write_through(&memory, regs.rip(), &CODE).map_err(|_| Errno::EFAULT)?;
+    process_vm::write_through(&memory, regs.rip(), &checkpoint::patches::exec_again::CODE)
+        .map_err(|_| Errno::EFAULT)?;
     let stack = regs.rsp();
     regs.set_rdi(name);
     regs.set_rsi(stack + 8);

@@ -9,10 +9,14 @@ use std::time::Instant;
 
 /// The events that are asked for. `FAN_MODIFY` would cost each write on the machine its time.
 pub const MASK: u64 = NAMES | CONTENTS | libc::FAN_MOVE_SELF | libc::FAN_ONDIR;
+
 pub const NAMES: u64 = libc::FAN_CREATE | libc::FAN_DELETE | libc::FAN_MOVE;
+
 pub const CONTENTS: u64 = libc::FAN_CLOSE_WRITE | libc::FAN_ATTRIB;
+
 /// The length of `struct fanotify_event_metadata`.
 const HEAD: usize = 24;
+
 /// Most reads for one batch. Events may come as fast as they are read.
 const MOST_READS: usize = 64;
 

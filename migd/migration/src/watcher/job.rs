@@ -5,36 +5,41 @@ use super::input::Pipe;
 use super::mounts::Mounts;
 use super::names::Names;
 use super::{Marked, Question};
-use crate::messages::control::Shelf;
 use checkpoint::image::streams::Input;
 use checkpoint::inspect::tree;
 use checkpoint::series::journal::{self, Entry, Origin, Secret, Writer};
 use checkpoint::series::store::{self, Checkpoint};
-use linux::in_person::Person;
+use linux::as_user::UserIds;
 use linux::next_pid::is_in_use;
 use linux::rights::{Rights, with_capabilities};
 use lru::LruCache;
-use nix::sys::socket::{getsockopt, sockopt::PeerCredentials};
+use nix::sys::socket::getsockopt;
+use nix::sys::socket::sockopt::PeerCredentials;
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::ffi::OsString;
-use std::fs;
-use std::io;
 use std::num::NonZero;
 use std::os::unix::fs::MetadataExt;
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering::SeqCst;
 use std::sync::{Arc, mpsc};
 use std::time::{Duration, Instant};
+use std::{fs, io};
+use wire::control::Destination;
 
 /// Most batches that wait for a job.
 const BACKLOG: usize = 1024;
+
 /// How often a job's processes are looked for.
 const LOOK_EVERY: Duration = Duration::from_millis(150);
+
 /// Most names of a generation. Further changes count as unseen.
 const MOST_NAMES: usize = 1 << 20;
+
 /// Most folders whose paths are remembered.
 const MOST_FOLDERS: NonZero<usize> = NonZero::new(4096).expect("not zero");
+
 /// Most written files that are named for one checkpoint.
 const MOST_WRITTEN: usize = 4096;
 
@@ -50,7 +55,7 @@ pub struct Thread {
 }
 
 impl Thread {
-    pub fn start(pid: i32, shelf: Shelf, mounts: Arc<Mounts>) -> io::Result<Thread> {
+    pub fn start(pid: i32, destination: Destination, mounts: Arc<Mounts>) -> io::Result<Thread> {
         let ((messages, told), has_lost) = (mpsc::sync_channel(BACKLOG), Arc::<AtomicBool>::default());
         let processes =
             Processes { first: pid, all: HashSet::from_iter(tree::descendants(pid)), ended: None };
@@ -58,7 +63,7 @@ impl Thread {
             processes,
             shepherd: None,
             pipe: Pipe::of(pid),
-            shelf,
+            destination,
             secret: Secret(rand::random()),
             marks: 0,
             generation: None,
@@ -150,7 +155,7 @@ struct Job {
     /// The process that changes files for those that are away, and keeps a journal of its own.
     shepherd: Option<i32>,
     pipe: Option<Pipe>,
-    shelf: Shelf,
+    destination: Destination,
     secret: Secret,
     marks: u64,
     generation: Option<Generation>,
@@ -169,7 +174,7 @@ struct Job {
 
 impl Job {
     fn run(mut self, told: &mpsc::Receiver<Message>) {
-        if self.assume(self.shelf.clone()).is_err() {
+        if self.assume(self.destination.clone()).is_err() {
             return;
         }
         self.distrust_earlier();
@@ -189,29 +194,31 @@ impl Job {
             }
         }
         self.generation = None;
-        if store::manifests(&self.shelf.folder).is_ok_and(|all| all.is_empty()) {
-            journal::remove(&self.shelf.folder, |_| true);
+        if store::manifests(&self.destination.folder).is_ok_and(|all| all.is_empty()) {
+            journal::remove(&self.destination.folder, |_| true);
             // Other files stay, and their folder with them.
-            let _ = fs::remove_dir(&self.shelf.folder);
+            let _ = fs::remove_dir(&self.destination.folder);
         }
     }
 
-    fn assume(&mut self, shelf: Shelf) -> io::Result<()> {
-        let (person, groups) =
-            (Person { uid: shelf.owner.uid, gid: shelf.owner.gid }, shelf.owner.groups.clone());
+    fn assume(&mut self, destination: Destination) -> io::Result<()> {
+        let (person, groups) = (
+            UserIds { uid: destination.owner.uid, gid: destination.owner.gid },
+            destination.owner.groups.clone(),
+        );
         Arc::new(Rights { person, groups, capabilities: if person.uid == 0 { u64::MAX } else { 0 } })
             .assume()?;
-        self.shelf = shelf;
+        self.destination = destination;
         Ok(())
     }
 
     /// Removes the generation of a watcher that was killed. The job has run unseen since.
     fn distrust_earlier(&self) {
-        let newest = store::manifests(&self.shelf.folder)
+        let newest = store::manifests(&self.destination.folder)
             .ok()
             .and_then(|all| Checkpoint::at(all.concat().last()?).ok());
         let name = newest.map(|newest| newest.manifest.home_journal).unwrap_or_default();
-        journal::remove(&self.shelf.folder, |entry| entry.file_name() == *name);
+        journal::remove(&self.destination.folder, |entry| entry.file_name() == *name);
     }
 
     fn answer(&mut self, question: Question, stream: &UnixStream) -> io::Result<()> {
@@ -220,13 +227,13 @@ impl Job {
         }
         let answer = match question {
             Question::Follow(_) => serde_json::to_vec(&()),
-            Question::Prepare(shelf) => {
-                self.assume(shelf)?;
+            Question::Prepare(destination) => {
+                self.assume(destination)?;
                 self.names.saved.prepare(&with_capabilities(|| self.processes.open_files()));
                 serde_json::to_vec(&())
             }
-            Question::Mark { shelf, is_away } => {
-                self.assume(shelf).and_then(|()| self.mark(is_away))?;
+            Question::Mark { destination, is_away } => {
+                self.assume(destination).and_then(|()| self.mark(is_away))?;
                 serde_json::to_vec(&())
             }
             Question::Marked => {
@@ -237,8 +244,8 @@ impl Job {
                 serde_json::to_vec(&Marked { journal, input, written })
             }
             Question::Leave(name) => {
-                self.write([Entry::Stay(self.shelf.folder.join(name).into())]);
-                serde_json::to_vec(&Some((&self.shelf.folder, &self.shelf.owner)))
+                self.write([Entry::Stay(self.destination.folder.join(name).into())]);
+                serde_json::to_vec(&Some((&self.destination.folder, &self.destination.owner)))
             }
         };
         io::Write::write_all(&mut &*stream, &answer?)
@@ -249,7 +256,7 @@ impl Job {
         open.keys().for_each(|path| self.note_written(path));
         self.write([]);
         (self.marks, self.marked) = (self.marks + 1, None);
-        let next = Writer::begin(&self.shelf.folder, self.secret, self.marks, Origin::now(false));
+        let next = Writer::begin(&self.destination.folder, self.secret, self.marks, Origin::now(false));
         if let Some(Generation { mut writer, .. }) = self.generation.take()
             && !next.as_ref().is_ok_and(|next| writer.lead_to(next).is_ok())
         {
@@ -290,7 +297,7 @@ impl Job {
                 continue;
             }
             let path = self.path_of(event, &mut paths);
-            let changed = path.as_deref().filter(|path| !path.starts_with(&self.shelf.folder));
+            let changed = path.as_deref().filter(|path| !path.starts_with(&self.destination.folder));
             match changed {
                 _ if is_own => self.names.own(event, path.as_deref()),
                 Some(path) if is_shepherds => drop(self.names.saved.take(path)),

@@ -23,12 +23,12 @@ mod mounts;
 mod names;
 mod saved;
 
-use crate::messages::control::{Owner, Shelf};
 use checkpoint::image::streams::Input;
 use events::Batch;
 use job::{Message, Thread};
 use linux::proc::status::Stat;
 use linux::task_events::TaskEvents;
+use machine::process;
 use mounts::Mounts;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use serde::de::DeserializeOwned;
@@ -41,14 +41,19 @@ use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
+use wire::control::{Destination, Owner};
 
 /// How often the threads of jobs hear of the kernel's events at least, and at most.
 const TICK_MS: u8 = 200;
+
 const PAUSE_MS: u8 = 5;
+
 /// How long the watcher waits for its first job.
 const IDLE_LIMIT: Duration = Duration::from_secs(2);
+
 /// How long a question may take for which a job waits, and one that reads its files.
 const ANSWER_LIMIT: Duration = Duration::from_secs(5);
+
 const READ_LIMIT: Duration = Duration::from_secs(30);
 
 /// `migd shepherd watcher`.
@@ -62,9 +67,13 @@ pub struct WatcherArgs {
 /// A question about the job that begins with a process. Each connection has one line, and one answer.
 #[derive(Debug, Serialize, Deserialize)]
 enum Question {
-    Follow(Shelf),
-    Prepare(Shelf),
-    Mark { shelf: Shelf, is_away: bool },
+    Follow(Destination),
+    Prepare(Destination),
+    Mark {
+        #[serde(rename = "shelf")]
+        destination: Destination,
+        is_away: bool,
+    },
     Marked,
     Leave(PathBuf),
 }
@@ -90,7 +99,6 @@ impl Watcher {
         Watcher(folder.join("watcher-1"))
     }
 
-    /// The path of its socket.
     pub fn socket(&self) -> &Path {
         &self.0
     }
@@ -103,18 +111,18 @@ impl Watcher {
     }
 
     /// Has a process and all that it starts watched from now on.
-    pub fn follow(&self, pid: i32, shelf: Shelf) -> io::Result<()> {
-        self.ask(pid, Question::Follow(shelf), ANSWER_LIMIT)
+    pub fn follow(&self, pid: i32, destination: Destination) -> io::Result<()> {
+        self.ask(pid, Question::Follow(destination), ANSWER_LIMIT)
     }
 
-    /// Has files read while the job runs, for which it would stand at the mark.
-    pub fn prepare(&self, pid: i32, shelf: Shelf) -> io::Result<()> {
-        self.ask(pid, Question::Prepare(shelf), READ_LIMIT)
+    /// Has files read while the job runs, for which it would be frozen at the mark.
+    pub fn prepare(&self, pid: i32, destination: Destination) -> io::Result<()> {
+        self.ask(pid, Question::Prepare(destination), READ_LIMIT)
     }
 
-    /// Begins a generation. The job's processes stand, or are away.
-    pub fn mark(&self, pid: i32, shelf: Shelf, is_away: bool) -> io::Result<()> {
-        self.ask(pid, Question::Mark { shelf, is_away }, ANSWER_LIMIT)
+    /// Begins a generation. The job's processes are frozen, or are away.
+    pub fn mark(&self, pid: i32, destination: Destination, is_away: bool) -> io::Result<()> {
+        self.ask(pid, Question::Mark { destination, is_away }, ANSWER_LIMIT)
     }
 
     /// Takes the results of the last mark, when the job's state has been read.
@@ -159,18 +167,21 @@ impl Hub {
         let key_of = |pid| Some((pid, Stat::read(pid).ok()?.number(22)?));
         let key = match &question {
             Question::Leave(_) => {
-                let above = std::iter::successors(Some(pid), |pid| {
-                    crate::preflight::parent(*pid).filter(|it| *it > 1)
-                });
+                let above =
+                    std::iter::successors(Some(pid), |pid| process::parent(*pid).filter(|it| *it > 1));
                 above.filter_map(key_of).find(|key| self.jobs.contains_key(key))
             }
             _ => key_of(pid),
         };
         let key = key.ok_or(io::ErrorKind::NotFound)?;
-        if let (Question::Follow(shelf) | Question::Prepare(shelf) | Question::Mark { shelf, .. }, false) =
-            (&question, self.jobs.contains_key(&key))
+        if let (
+            Question::Follow(destination)
+            | Question::Prepare(destination)
+            | Question::Mark { destination, .. },
+            false,
+        ) = (&question, self.jobs.contains_key(&key))
         {
-            self.jobs.insert(key, Thread::start(pid, shelf.clone(), Arc::clone(&self.mounts))?);
+            self.jobs.insert(key, Thread::start(pid, destination.clone(), Arc::clone(&self.mounts))?);
         }
         self.jobs.get(&key).map(|job| job.tell(Message::Question(question, stream)));
         Ok(())

@@ -18,6 +18,7 @@ use std::time::Duration;
 /// The file systems of the kernel's own, in which no job keeps files.
 const MADE_UP: &str = "autofs binfmt_misc bpf cgroup cgroup2 configfs debugfs devpts devtmpfs efivarfs fusectl \
                        mqueue nfsd nsfs proc pstore rpc_pipefs securityfs selinuxfs sysfs tracefs";
+
 /// How long the first job waits for the marks. A server that does not answer holds up those behind it.
 const MARKED_WITHIN: Duration = Duration::from_millis(500);
 
@@ -32,7 +33,6 @@ struct Mount {
     fsid: Option<u64>,
 }
 
-/// See the module.
 pub struct Mounts {
     group: Option<Fanotify>,
     /// A folder that is mounted on its own comes first: jobs know it by that name.

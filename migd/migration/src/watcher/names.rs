@@ -19,7 +19,6 @@ use std::path::{Path, PathBuf};
 /// The most by which the clock of a file server is taken to be behind, ns.
 const SKEW: i64 = 2_000_000_000;
 
-/// See the module.
 #[derive(Default)]
 pub struct Names {
     pub saved: Saved,

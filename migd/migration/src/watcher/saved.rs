@@ -11,10 +11,14 @@ use std::path::{Path, PathBuf};
 
 /// Most files that are remembered, and their most bytes together.
 const MOST_FILES: NonZero<usize> = NonZero::new(256).expect("not zero");
+
 const MOST_KEPT: u64 = 16 << 20;
-/// Most bytes of larger files that are read for their checksums: while the job runs, and while it stands.
+
+/// Most bytes of larger files that are read for their checksums: while the job runs, and while it is frozen.
 const READ_AHEAD: u64 = 1 << 30;
+
 const READ_AT_MARK: u64 = 16 << 20;
+
 /// A larger file is read only as far as it has grown. If the job has changed it in place, its checksum fits no more.
 const READ_WHOLE: u64 = 64 << 20;
 
@@ -33,7 +37,6 @@ enum Contents {
     Sum(u64, u32),
 }
 
-/// See the module.
 pub struct Saved {
     recent: LruCache<PathBuf, ()>,
     /// The files as they were last read.

@@ -255,4 +255,8 @@ pub struct Placement {
     pub is_shared: bool,
     /// Its owner's number and name.
     pub user: (u32, String),
+    /// Its owner's group.
+    pub gid: u32,
+    /// The address of the node whose network its program, or the command of its allocation, has.
+    pub address: Option<std::net::IpAddr>,
 }

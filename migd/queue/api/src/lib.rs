@@ -10,6 +10,7 @@ pub mod client;
 pub mod frame;
 mod indices;
 mod job;
+pub mod journal;
 mod listing;
 pub mod pattern;
 mod request;
@@ -22,7 +23,9 @@ pub use job::{
     Array, Condition, Dependency, Dialect, Launch, Memory, Placement, Program, Resources, Share, Spec,
     TaskId, Warning,
 };
-pub use listing::{Details, Entry, Exit, Filter, NodeEntry, Overview, QueueEntry, Reason, State, Sum, Tasks};
+pub use listing::{
+    Details, Entry, Exit, Filter, NodeEntry, Overview, QueueEntry, Reason, State, StepEntry, Sum, Tasks,
+};
 pub use request::{Action, Change, Opening, Outcome, Request, Response, Target};
 pub use text::Text;
 
@@ -32,3 +35,8 @@ pub const MAX_SCRIPT: usize = 4 << 20;
 pub const MAX_ARRAY: u64 = 4_000_000;
 /// The queue that exists without any settings.
 pub const DEFAULT_QUEUE: &str = "main";
+
+/// Sorts nodes by their names and numbers: `n2` comes before `n10`.
+pub fn node_order(name: &str) -> (&str, usize, &str) {
+    (name.trim_end_matches(char::is_numeric), name.len(), name)
+}

@@ -158,6 +158,41 @@ pub struct Entry {
     pub is_saved: bool,
     /// What else has happened to it, such as why it could not start. Only its owner and root are told.
     pub note: Option<String>,
+    /// It has no program, and runs nothing but steps.
+    pub is_allocation: bool,
+    /// It was cancelled while it was held, or waited for other jobs or for its time.
+    pub was_held_back: bool,
+    /// Its steps, in the order of their numbers. Absent: it has not started, or [`Filter::with_steps`] is not set.
+    pub steps: Option<Vec<StepEntry>>,
+}
+
+/// One step of a task. This is stored as JSON, so its fields keep their names.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct StepEntry {
+    /// Its number in its task, from 0.
+    pub id: u32,
+    /// The name that it was given, or that of its program.
+    pub name: String,
+    /// The names of its nodes: `node[1-3]`.
+    pub node_list: String,
+    /// The number of its nodes.
+    pub nodes: u32,
+    /// The number of its ranks.
+    pub ranks: u32,
+    /// The CPUs that they take.
+    pub cpus: u32,
+    /// When it has started.
+    pub started_ms: u64,
+    /// When and how it has ended. Absent: it runs, or was killed with its task.
+    pub end: Option<(u64, Exit)>,
+}
+
+impl StepEntry {
+    /// The memory that it takes, bytes.
+    pub fn weight(&self) -> usize {
+        size_of::<StepEntry>() + self.name.len() + self.node_list.len()
+    }
 }
 
 impl Entry {
@@ -202,6 +237,8 @@ pub struct Filter {
     pub submitted_before_ms: Option<u64>,
     /// The most entries of tasks that have not ended. Those that run come first, then the oldest.
     pub most: Option<u32>,
+    /// The entries have their steps.
+    pub with_steps: bool,
 }
 
 /// All about one job.
@@ -241,6 +278,8 @@ pub struct Sum {
 pub struct Overview {
     /// The node that serves the queue.
     pub server: String,
+    /// The time from `SIGTERM` to `SIGKILL` there, s.
+    pub kill_wait_secs: u64,
     /// The named queues.
     pub queues: Vec<QueueEntry>,
     /// The nodes, by their names.
@@ -260,6 +299,10 @@ pub struct QueueEntry {
     pub default_time_secs: Option<u64>,
     /// The longest time limit, s.
     pub max_time_secs: Option<u64>,
+    /// The memory for each CPU of jobs that name none, bytes.
+    pub default_memory_per_cpu: u64,
+    /// The groups that may use it, beside single users. Absent: everybody may.
+    pub groups: Option<Vec<String>>,
     /// Jobs of a queue with a larger one come first.
     pub priority: i32,
     /// The number of tasks that wait or are parked.
@@ -273,6 +316,8 @@ pub struct QueueEntry {
 pub struct NodeEntry {
     /// Its name.
     pub name: String,
+    /// Its address.
+    pub address: Option<std::net::IpAddr>,
     /// Its launcher answers.
     pub is_up: bool,
     /// It takes no new jobs.

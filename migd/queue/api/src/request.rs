@@ -56,6 +56,10 @@ pub enum Request {
     Submit(Box<Spec>, Box<Launch>),
     /// Checks a job without submitting it. Answered with [`Response::Done`].
     Check(Box<Spec>, Box<Launch>),
+    /// Checks a job, and tells where and when it could start, as far as the running jobs go. Answered with [`Response::Forecast`].
+    Forecast(Box<Spec>, Box<Launch>),
+    /// Tells of steps in the allocation of this connection. Answered with [`Response::Done`].
+    Steps(Vec<crate::StepEntry>),
     /// Ends the allocation of this connection, with this exit.
     Finish(crate::Exit),
     /// Answered with any number of [`Response::Entries`], in no order, and then [`Response::Done`].
@@ -151,6 +155,8 @@ pub enum Response {
     Submitted(u64),
     /// The allocation has its nodes. The specification has the queue's defaults.
     Granted(Box<Placement>, Box<Spec>),
+    /// The entry that the job would have, with its shares and [`Entry::expected_ms`] as far as they are known.
+    Forecast(Box<Entry>),
     /// A part of a list.
     Entries(Vec<Entry>),
     /// See [`Request::Show`].

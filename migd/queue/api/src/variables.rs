@@ -13,6 +13,9 @@ pub const CLUSTER: &str = "mos";
 /// Grid Engine's name for the machines.
 pub const ARCHITECTURE: &str = if cfg!(target_arch = "aarch64") { "lx-arm64" } else { "lx-amd64" };
 
+/// The variable to which the starter of a process adds its PID.
+pub const OWN_PID: &str = "SLURM_TASK_PID=";
+
 /// A list of `NAME=VALUE`.
 #[derive(Debug, Default)]
 pub struct Variables(pub Vec<Text>);
@@ -28,14 +31,26 @@ impl Variables {
         value.into_iter().for_each(|value| self.set(names, value));
     }
 
-    fn set_bytes(&mut self, name: &str, value: &Text) {
+    /// Adds a variable whose value need not be UTF-8.
+    pub fn set_bytes(&mut self, name: &str, value: &Text) {
         self.0.push(Text([name.as_bytes(), b"=", &value.0].concat()));
+    }
+
+    /// Adds what Slurm tells a script and a rank alike of the node on which it runs.
+    pub fn set_slurm_node(&mut self, place: usize, share: &Share) {
+        self.set("SLURMD_NODENAME SLURM_TOPOLOGY_ADDR", &share.node);
+        self.set("SLURM_TOPOLOGY_ADDR_PATTERN", "node");
+        self.set("SLURM_CPUS_ON_NODE", share.cpus);
+        self.set("SLURM_NODEID", place);
+        // Launchers start all processes with this nice value.
+        self.set("SLURM_PRIO_PROCESS", 0);
+        self.0.push(OWN_PID.into());
     }
 }
 
 /// The variables of a task's program, each as `NAME=VALUE`. `node`: the place among its shares of the node on which the program
 /// runs, unless that is the submitter's shell. `script`: the path of the copy of its script. `host_file`: the path of the file with
-/// [`host_file`], which a job of Grid Engine gets.
+/// [`host_file`], which a job of Grid Engine gets. `scratch`: its private folder.
 pub fn of_task(
     placement: &Placement,
     spec: &Spec,
@@ -43,14 +58,16 @@ pub fn of_task(
     node: Option<usize>,
     script: Option<&Text>,
     host_file: Option<&Text>,
+    scratch: Option<&Text>,
 ) -> Vec<Text> {
     let here = node.and_then(|at| Some((at, placement.shares.get(at)?)));
     let (task, mut all) = (Task { placement, spec, launch, here }, Variables::default());
     task.native(&mut all);
+
     match launch.dialect {
         Dialect::Native => {}
         Dialect::Slurm => task.slurm(&mut all),
-        Dialect::GridEngine => task.grid_engine(&mut all, script, host_file),
+        Dialect::GridEngine => task.grid_engine(&mut all, script, host_file, scratch),
     }
     all.0
 }
@@ -86,6 +103,7 @@ impl Task<'_> {
         all.set("MOSQ_SHARES", Vec::from_iter(shares).join(","));
         all.set("MOSQ_SHARED", u8::from(placement.is_shared));
         all.set("MOSQ_SUBMIT_NODE", &placement.submit_node);
+        all.set_some("MOSQ_ADDRESS", placement.address);
         all.set_bytes("MOSQ_SUBMIT_DIR", &launch.submit_folder);
         all.set_some("MOSQ_NODE", here.map(|(_, share)| &share.node));
         all.set_some("MOSQ_CPUS", here.map(|(_, share)| share.cpus));
@@ -98,6 +116,7 @@ impl Task<'_> {
         all.set("SLURM_JOB_ID SLURM_JOBID", placement.number);
         all.set("SLURM_JOB_NAME", &spec.name);
         all.set("SLURM_JOB_UID", placement.user.0);
+        all.set("SLURM_JOB_GID", placement.gid);
         all.set("SLURM_JOB_USER", &placement.user.1);
         all.set("SLURM_JOB_QOS", "normal");
         all.set_some("SLURM_JOB_ACCOUNT", spec.account.as_ref());
@@ -135,9 +154,9 @@ impl Task<'_> {
         }
         let Some((at, share)) = here else { return };
         all.set("ENVIRONMENT", "BATCH");
-        all.set("HOSTNAME SLURMD_NODENAME", &share.node);
-        all.set("SLURM_CPUS_ON_NODE", share.cpus);
-        all.set("SLURM_NODEID", at);
+        all.set("HOSTNAME", &share.node);
+        all.set("SLURM_NODE_ALIASES", "(null)");
+        all.set_slurm_node(at, share);
         all.set("SLURM_PROCID SLURM_LOCALID SLURM_GTIDS", 0);
         if let Some(gpus) = share.counted.get("gpu") {
             all.set("SLURM_GPUS_ON_NODE", gpus.len());
@@ -145,7 +164,13 @@ impl Task<'_> {
         }
     }
 
-    fn grid_engine(&self, all: &mut Variables, script: Option<&Text>, host_file: Option<&Text>) {
+    fn grid_engine(
+        &self,
+        all: &mut Variables,
+        script: Option<&Text>,
+        host_file: Option<&Text>,
+        scratch: Option<&Text>,
+    ) {
         let Task { placement, spec, launch, here } = *self;
         all.set("ARC SGE_ARCH", ARCHITECTURE);
         all.set("ENVIRONMENT", "BATCH");
@@ -160,6 +185,7 @@ impl Task<'_> {
         all.set_some("QUEUE", spec.queue.as_ref());
         all.set_some("HOSTNAME", here.map(|(_, share)| &share.node));
         all.set_bytes("SGE_CWD_PATH", &launch.folder);
+        scratch.into_iter().for_each(|path| all.set_bytes("SGE_JOB_SPOOL_DIR", path));
         all.set_bytes("SGE_O_WORKDIR", &launch.submit_folder);
         script.into_iter().for_each(|path| all.set_bytes("JOB_SCRIPT", path));
         host_file.into_iter().for_each(|path| all.set_bytes("PE_HOSTFILE", path));
@@ -207,11 +233,12 @@ pub fn host_file(placement: &Placement, spec: &Spec) -> String {
 /// Whether a variable of this name describes the job or step that has it. It would be stale in a job that this one submits.
 pub fn describes_a_job(name: &[u8]) -> bool {
     const BEGINNINGS: &str = "MOSQ_ SGE_O_ SGE_STD SGE_TASK_ SLURM_ARRAY_ SLURM_CPUS_ SLURM_JOB SLURM_MEM_PER_ \
-        SLURM_NODE SLURM_NTASKS SLURM_STEP SLURM_SUBMIT_";
+        SLURM_NODE SLURM_NTASKS SLURM_STEP SLURM_SUBMIT_ SLURM_TASK SLURM_TOPOLOGY_";
     const NAMES: &str = "ARC CUDA_VISIBLE_DEVICES ENVIRONMENT HOSTNAME JOB_ID JOB_NAME JOB_SCRIPT NHOSTS NQUEUES \
-        NSLOTS PE PE_HOSTFILE QUEUE REQUEST RESTARTED SGE_ACCOUNT SGE_ARCH SGE_CELL SGE_CWD_PATH SLURMD_NODENAME \
-        SLURM_CLUSTER_NAME SLURM_EXPORT_ENV SLURM_GPUS_ON_NODE SLURM_GTIDS SLURM_LOCALID SLURM_NNODES SLURM_NPROCS \
-        SLURM_OPEN_MODE SLURM_PROCID SLURM_RESTART_COUNT SLURM_TASKS_PER_NODE TMPDIR";
+        NSLOTS PE PE_HOSTFILE QUEUE REQUEST RESTARTED SGE_ACCOUNT SGE_ARCH SGE_CELL SGE_CWD_PATH SGE_JOB_SPOOL_DIR \
+        SLURMD_NODENAME SLURM_CLUSTER_NAME SLURM_EXPORT_ENV SLURM_GPUS_ON_NODE SLURM_GTIDS SLURM_LAUNCH_NODE_IPADDR \
+        SLURM_LOCALID SLURM_NNODES SLURM_NPROCS SLURM_OPEN_MODE SLURM_PRIO_PROCESS SLURM_PROCID SLURM_RESTART_COUNT \
+        SLURM_UMASK TMPDIR";
     BEGINNINGS.split(' ').any(|beginning| name.starts_with(beginning.as_bytes()))
         || NAMES.split(' ').any(|known| name == known.as_bytes())
 }
@@ -219,7 +246,7 @@ pub fn describes_a_job(name: &[u8]) -> bool {
 /// What a process knows of the task in which it runs.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Inside {
-    /// Its shares have only their nodes, ranks and CPUs, and its user has only a name.
+    /// Its shares have only their nodes, ranks and CPUs, and its user has only a name and no group.
     pub placement: Placement,
     /// The job's name.
     pub name: String,
@@ -244,6 +271,8 @@ impl Inside {
             submit_node: variable("MOSQ_SUBMIT_NODE")?,
             is_shared: number("MOSQ_SHARED")? == 1,
             user: (0, variable("MOSQ_USER").unwrap_or_default()),
+            gid: 0,
+            address: variable("MOSQ_ADDRESS").and_then(|text| text.parse().ok()),
         };
         Some(Inside {
             placement,
@@ -269,6 +298,8 @@ mod tests {
             submit_node: "login".into(),
             is_shared: true,
             user: (0, "ann".into()),
+            gid: 0,
+            address: Some([10, 0, 0, 1].into()),
         }
     }
 
@@ -276,7 +307,15 @@ mod tests {
         let mut spec = Spec { name: "a=b".into(), array: "2-10:2".parse().ok(), ..Spec::default() };
         (spec.resources.ranks, spec.resources.cpus_per_rank) = (Some(5), Some(2));
         let launch = Launch { dialect, folder: "/d".into(), stdout: "o%A.%a".into(), ..Launch::default() };
-        let all = of_task(&placement(), &spec, &launch, Some(1), Some(&"/s".into()), Some(&"/h".into()));
+        let all = of_task(
+            &placement(),
+            &spec,
+            &launch,
+            Some(1),
+            Some(&"/s".into()),
+            Some(&"/h".into()),
+            Some(&"/t".into()),
+        );
         let pair =
             |text: &Text| text.to_string().split_once('=').map(|(name, value)| (name.into(), value.into()));
         all.iter().filter_map(pair).collect()

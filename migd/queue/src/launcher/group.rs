@@ -58,23 +58,45 @@ fn figure(text: &str, name: &str) -> Option<u64> {
     text.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' ')?.parse().ok())
 }
 
+/// Makes a group below which others can have limits.
+fn make_top(top: &Path) -> io::Result<()> {
+    fs::create_dir_all(top)
+        .map_err(|error| io::Error::other(format!("the control group {}: {error}", top.display())))?;
+    for above in Vec::from_iter(top.ancestors()).iter().rev() {
+        // Version 1 has no such files, and a controller may be missing.
+        let file = above.join("cgroup.subtree_control");
+        ["+cpu", "+memory"]
+            .iter()
+            .filter(|_| file.exists())
+            .for_each(|controller| _ = fs::write(&file, controller));
+    }
+    Ok(())
+}
+
+/// Writes a file of a group, if its hierarchy has it. In version 1, a quota above that of the node's group is refused, and not needed.
+fn set(folder: &Path, name: &str, value: &str) {
+    let file = folder.join(name);
+    if file.exists()
+        && let Err(error) = fs::write(&file, value)
+    {
+        tracing::debug!(%error, file = %file.display(), value, "a limit is not set");
+    }
+}
+
+/// Makes a control group whose processes get the time of so many CPUs, and the group above it.
+pub fn make_cpu_group(folder: &Path, cpus: u32) -> io::Result<()> {
+    folder.parent().map_or(Ok(()), make_top)?;
+    fs::create_dir_all(folder)?;
+    let quota = (u64::from(cpus) * PERIOD_US).to_string();
+    ["cpu.cfs_quota_us", "cpu.max"].iter().for_each(|name| set(folder, name, &quota));
+    Ok(())
+}
+
 impl Groups {
     /// Makes the top groups. Runs that a killed launcher has left there are ended, as nobody could tell of their ends.
     pub async fn open(tops: Vec<PathBuf>) -> io::Result<Groups> {
         for top in &tops {
-            fs::create_dir_all(top)
-                .map_err(|error| io::Error::other(format!("the control group {}: {error}", top.display())))?;
-            for above in Vec::from_iter(top.ancestors())
-                .iter()
-                .rev()
-                .map(|folder| folder.join("cgroup.subtree_control"))
-            {
-                // Version 1 has no such files, and a controller may be missing.
-                ["+cpu", "+memory"]
-                    .iter()
-                    .filter(|_| above.exists())
-                    .for_each(|controller| _ = fs::write(&above, controller));
-            }
+            make_top(top)?;
             for left in fs::read_dir(top)?.flatten().map(|entry| entry.path()).filter(|path| path.is_dir()) {
                 empty(&left).await;
                 let _ = fs::remove_dir(&left);
@@ -129,13 +151,8 @@ impl Drop for Groups {
 }
 
 impl Group {
-    /// Writes a file in the hierarchy that has it. In version 1, a quota above that of the node's group is refused, and not needed.
     fn write(&self, name: &str, value: &str) {
-        for file in self.folders.iter().map(|folder| folder.join(name)).filter(|file| file.exists()) {
-            if let Err(error) = fs::write(&file, value) {
-                tracing::debug!(%error, file = %file.display(), value, "a limit is not set");
-            }
-        }
+        self.folders.iter().for_each(|folder| set(folder, name, value));
     }
 
     pub fn limit(&self, limits: Limits) {

@@ -6,14 +6,21 @@
 //! |---|---|
 //! | this one | its connections, and the list of runs |
 //! | `run`, `steps` | one run, and the ranks that are started within it |
+//! | `program`, `place` | the start of a run's first process, and what it shares with those ranks |
+//! | `notice` | what a job is told of its end |
 //! | `spawn`, `group`, `tree`, `files` | their processes, control groups and files |
 
 mod files;
 mod group;
+mod notice;
+mod place;
+mod program;
 mod run;
 mod spawn;
 mod steps;
 mod tree;
+
+pub use group::make_cpu_group;
 
 pub use spawn::gate;
 
@@ -21,7 +28,7 @@ use crate::link::{
     self, Caller, Cause, End, Followed, FromDaemon, Held, Order, Owner, Part, Pulse, Report, RunOrder,
     RunReport,
 };
-use crate::link::{Serial, ToDaemon, Work};
+use crate::link::{CpuQuota, Serial, ToDaemon, Work};
 use files::Images;
 use group::Groups;
 use queue_api::step::{FromRanks, Step};
@@ -370,13 +377,13 @@ impl Launcher {
     }
 
     /// Has the daemon move a process with its descendants, and hold them there.
-    async fn move_process(&self, pid: i32, node: &str) -> Result<(), String> {
+    async fn move_process(&self, pid: i32, node: &str, quota: CpuQuota) -> Result<(), String> {
         let (tell, told) = oneshot::channel();
         if self
             .daemon
             .borrow()
             .as_ref()
-            .is_some_and(|daemon| daemon.send(ToDaemon::Move(pid, node.into())).is_ok())
+            .is_some_and(|daemon| daemon.send(ToDaemon::Move(pid, node.into(), quota)).is_ok())
         {
             self.moves.borrow_mut().insert(pid, tell);
         } else {
@@ -386,9 +393,14 @@ impl Launcher {
     }
 
     /// Takes a process that waits at the [`gate`] to a node, and lets it run its program. One that has ended tells why by itself.
-    async fn pass_gate(&self, child: &spawn::Child, node: &str) -> Result<(), String> {
+    async fn move_and_release(
+        &self,
+        child: &spawn::Child,
+        node: &str,
+        quota: CpuQuota,
+    ) -> Result<(), String> {
         if child.reach_gate().await {
-            self.move_process(child.pid, node).await?;
+            self.move_process(child.pid, node, quota).await?;
             child.signal(spawn::GO as i32);
         }
         Ok(())

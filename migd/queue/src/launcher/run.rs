@@ -1,18 +1,15 @@
 //! One run on this node, from the start of its program to the end of its last process.
 
 use super::files::Scratch;
-use super::group::{Group, Limits};
-use super::spawn::{Child, ChildEnd, Plan, Stream};
-use super::steps::Steps;
-use super::{Launcher, Message, tree};
-use crate::link::{Cause, End, Part, RunOrder, RunReport, Work};
+use super::group::Limits;
+use super::place::{Place, Steps};
+use super::spawn::{Child, ChildEnd};
+use super::{Launcher, Message, notice, program, steps, tree};
+use crate::link::{Cause, CpuQuota, End, Part, RunOrder, RunReport, Work};
 use api::quantity;
-use nix::fcntl::OFlag;
-use queue_api::{Dialect, Exit, Program, Share, Text, pattern, variables};
+use queue_api::{Exit, Program, Share};
 use std::collections::VecDeque;
-use std::ffi::OsStr;
 use std::io;
-use std::path::PathBuf;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 use tokio::sync::mpsc::UnboundedReceiver;
@@ -21,33 +18,6 @@ use tokio::sync::mpsc::UnboundedReceiver;
 const LOOK_EVERY: Duration = Duration::from_millis(100);
 /// How long a guest may be elsewhere than on its node before the server is told.
 const ASTRAY_FOR: Duration = Duration::from_secs(10);
-
-/// What a run has in common with its steps.
-pub struct Place {
-    pub work: Rc<Work>,
-    pub group: Group,
-    pub scratch: Scratch,
-    pub steps: Steps,
-}
-
-/// The variables that the launcher gives to all processes of a share.
-pub fn own_variables(scratch: &Scratch, share: &Share, has_gpus: bool) -> Vec<Text> {
-    let list = |numbers: &Vec<u32>| numbers.iter().map(u32::to_string).collect::<Vec<_>>().join(",");
-    let gpus = share.counted.get("gpu").map(list).or(has_gpus.then(String::new));
-    let name = |kind: &str| kind.replace(|letter: char| !letter.is_ascii_alphanumeric(), "_").to_uppercase();
-    let counted =
-        share.counted.iter().map(|(kind, numbers)| format!("MOSQ_RESOURCE_{}={}", name(kind), list(numbers)));
-    let all = counted.chain(gpus.map(|gpus| format!("CUDA_VISIBLE_DEVICES={gpus}")));
-    all.map(Text::from)
-        .chain([Text([b"TMPDIR=", scratch.folder.as_os_str().as_encoded_bytes()].concat())])
-        .collect()
-}
-
-/// The variable that a process has unless its user has set it. A quota does not show in the number of CPUs, so libraries would start a
-/// thread for each of the node's. OpenMP, OpenBLAS, MKL and nproc(1) read this one.
-pub fn threads_variable(share: &Share) -> Text {
-    format!("OMP_NUM_THREADS={}", share.cpus).into()
-}
 
 pub struct Run {
     launcher: Rc<Launcher>,
@@ -58,6 +28,8 @@ pub struct Run {
     begun: Instant,
     end: End,
     is_warned: bool,
+    /// A user has cancelled or requeued it.
+    is_cancelled: bool,
     paused_since: Option<Instant>,
     /// It has been a guest, so only the daemon knows all of its CPU time.
     has_moved: bool,
@@ -85,6 +57,7 @@ impl Run {
             begun: Instant::now(),
             end: End::default(),
             is_warned: false,
+            is_cancelled: false,
             paused_since: None,
             has_moved: false,
             has_image_folder: false,
@@ -95,7 +68,9 @@ impl Run {
         let Place { work, group, scratch, .. } = &*run.place;
         run.child = match &work.launch.program {
             _ if run.part.resumes => Some(run.launcher.images.restore(number, &work.owner, group)?),
-            Program::Command(_) | Program::Script { .. } if run.part.share == 0 => Some(run.start_program()?),
+            Program::Command(_) | Program::Script { .. } if run.part.share == 0 => {
+                Some(program::start(&run.launcher, &run.place, &run.part)?)
+            }
             _ => scratch.make(&work.owner).map(|()| None)?,
         };
         Ok(run)
@@ -105,81 +80,17 @@ impl Run {
         &self.part.placement.shares[self.part.share]
     }
 
+    fn quota(&self) -> CpuQuota {
+        CpuQuota { task: self.part.placement.number, cpus: self.share().cpus }
+    }
+
     fn is_away(&self) -> bool {
         self.share().node != self.launcher.node
     }
 
-    fn path_of(&self, name: &Text) -> PathBuf {
-        let (placement, work) = (&self.part.placement, &self.place.work);
-        let (task, number, node) = (placement.task, placement.number, (self.share().node.as_str(), 0));
-        let values = pattern::Values {
-            task,
-            number,
-            name: &work.spec.name,
-            user: &work.owner.name,
-            node,
-            step: None,
-            rank: 0,
-        };
-        pattern::expand(name, &values).path().into()
-    }
-
-    fn start_program(&self) -> io::Result<Child> {
-        let Place { work, group, scratch, .. } = &*self.place;
-        let (launch, placement) = (&work.launch, &self.part.placement);
-        let (script, host_file) = (Text::from(scratch.script()), Text::from(scratch.host_file()));
-        let hosts =
-            (launch.dialect == Dialect::GridEngine).then(|| variables::host_file(placement, &work.spec));
-        let (words, text): (Vec<&Text>, _) = match &launch.program {
-            Program::Script { interpreter, text, arguments, .. } => {
-                (interpreter.iter().chain([&script]).chain(arguments).collect(), Some(text))
-            }
-            Program::Command(words) => (words.iter().collect(), None),
-            Program::Allocation => Default::default(),
-        };
-        let told = variables::of_task(
-            placement,
-            &work.spec,
-            launch,
-            Some(0),
-            text.map(|_| &script),
-            hosts.as_ref().map(|_| &host_file),
-        );
-        let threads = threads_variable(self.share());
-        let own = own_variables(scratch, self.share(), self.launcher.has_gpus());
-
-        let files = [
-            (script.path(), text.map(|text| &text.0[..])),
-            (host_file.path(), hosts.as_ref().map(String::as_bytes)),
-        ];
-        let writes = OFlag::O_WRONLY
-            | OFlag::O_CREAT
-            | OFlag::O_APPEND
-            | if launch.append { OFlag::empty() } else { OFlag::O_TRUNC };
-        let (stdout, stderr) =
-            (self.path_of(&launch.stdout), launch.stderr.as_ref().map(|name| self.path_of(name)));
-        let stderr = stderr
-            .filter(|stderr| *stderr != stdout)
-            .map_or(Stream::Same, |stderr| Stream::File(stderr, writes));
-        let stdin = launch.stdin.as_ref().map_or("/dev/null".into(), |name| self.path_of(name));
-        let plan = Plan {
-            group: Some(group),
-            variables: [&threads].into_iter().chain(&launch.environment).chain(&told).chain(&own).collect(),
-            is_gated: self.is_away(),
-            umask: launch.umask,
-            streams: [Stream::File(stdin, OFlag::O_RDONLY), Stream::File(stdout, writes), stderr],
-            makes: [(&*scratch.folder, None)]
-                .into_iter()
-                .chain(files.into_iter().filter(|(_, bytes)| bytes.is_some()))
-                .collect(),
-            ..Plan::of(&work.owner, words.into_iter().map(Text::os), launch.folder.path())
-        };
-        plan.spawn()
-    }
-
     /// Follows the run to its end.
     pub async fn follow(mut self, mut messages: UnboundedReceiver<Message>) -> End {
-        // A process may wait for ever before the gate, as for the reader of a FIFO.
+        // A process may wait for ever before it can be moved, as for the reader of a FIFO.
         let mut early = VecDeque::new();
         let stop = async {
             while let Some(message) = messages.recv().await
@@ -188,7 +99,7 @@ impl Run {
                 early.push_back(message);
             }
         };
-        let mut outcome = tokio::select! { biased; outcome = self.leave_gate() => outcome, () = stop => Some(Cause::Stopped) };
+        let mut outcome = tokio::select! { biased; outcome = self.send_away() => outcome, () = stop => Some(Cause::Stopped) };
         let mut looks = tokio::time::interval_at((self.begun + LOOK_EVERY).into(), LOOK_EVERY);
         looks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         self.end.cause = loop {
@@ -202,7 +113,7 @@ impl Run {
                 Some(message) = next(&mut early, &mut messages) => match message {
                     Message::Order(order) => self.obey(order).await,
                     Message::Step(step, stream) => {
-                        Steps::start(&self, &self.launcher, *step, stream);
+                        steps::start(&self.place, &self.part, &self.launcher, *step, stream);
                         None
                     }
                 },
@@ -213,10 +124,10 @@ impl Run {
     }
 
     /// Takes a program that starts as a guest to its node.
-    async fn leave_gate(&mut self) -> Option<Cause> {
+    async fn send_away(&mut self) -> Option<Cause> {
         let child = self.child.as_ref().filter(|_| self.is_away())?;
         self.has_moved = true;
-        let failure = self.launcher.pass_gate(child, &self.share().node).await.err()?;
+        let failure = self.launcher.move_and_release(child, &self.share().node, self.quota()).await.err()?;
         self.end.note = Some(format!("it cannot be a guest on {}: {failure}", self.share().node));
         Some(Cause::Unfit)
     }
@@ -238,7 +149,10 @@ impl Run {
 
     async fn obey(&mut self, order: RunOrder) -> Option<Cause> {
         match order {
-            RunOrder::Stop { at_once } => return Some(self.stop(Cause::Stopped, at_once).await),
+            RunOrder::Stop { at_once } => {
+                self.is_cancelled = !at_once;
+                return Some(self.stop(Cause::Stopped, at_once).await);
+            }
             RunOrder::Park => match self.save().await {
                 Ok(()) => return Some(Cause::Parked),
                 Err(why) => self.report(RunReport::NotSaved(why)),
@@ -315,7 +229,7 @@ impl Run {
         let pid = self.whole_tree()?;
         self.place.group.limit(None);
         self.launcher.note(&self.part, true);
-        let moved = self.launcher.move_process(pid, &node).await;
+        let moved = self.launcher.move_process(pid, &node, self.quota()).await;
         if moved.is_ok() {
             (self.part.placement.shares[0].node, self.has_moved, self.astray_since) = (node, true, None);
         }
@@ -356,11 +270,12 @@ impl Run {
             self.place.group.signal(libc::SIGCONT);
         }
         self.look_at_memory();
+        self.place.new_steps().into_iter().for_each(|news| self.report(RunReport::Steps(news)));
         if let Some((grace, idle_since)) = &mut self.abandoned {
             *idle_since = if self.place.steps.leaders().is_empty() { *idle_since } else { Instant::now() };
             if idle_since.elapsed() > *grace + LOOK_EVERY / 2 {
                 (self.end.exit, self.end.note) =
-                    (self.place.steps.last_exit(), Some("its command has lost the queue".into()));
+                    (self.place.steps.last_exit.get(), Some("its command has lost the queue".into()));
                 return Some(Cause::Exited);
             }
         }
@@ -416,6 +331,7 @@ impl Run {
         };
         if self.astray_since.get_or_insert_with(Instant::now).elapsed() > ASTRAY_FOR {
             self.part.placement.shares[0].node.clone_from(node);
+            self.place.group.limit(limits(&self.part, &self.launcher.node));
             self.launcher.note(&self.part, false);
             self.report(RunReport::Moved(node.clone(), None));
         }
@@ -433,7 +349,13 @@ impl Run {
         }
         self.place.steps.kill();
         self.place.group.empty().await;
-        self.tell_user(has_failed).await;
+        self.end.steps = self.place.all_steps();
+        let dialect = self.place.work.launch.dialect;
+        let notice =
+            notice::of(&self.end, &self.part.placement, dialect, self.is_cancelled, has_failed).join("\n");
+        if self.child.is_some() && !notice.is_empty() {
+            program::tell_user(&self.place, &self.part, &notice).await;
+        }
         let (number, cpu_us) = (self.part.placement.number, self.place.group.cpu_us());
         if !self.end.is_saved {
             self.place.scratch.remove();
@@ -445,29 +367,6 @@ impl Run {
             self.launcher.groups.keep(place.group, cpu_us);
         }
         End { ran_ms: ran.as_millis() as u64, cpu_ms: self.end.cpu_ms.max(cpu_us / 1000), ..self.end }
-    }
-
-    /// Adds a line to the job's errors if the queue has ended it for good, or has failed to start it.
-    async fn tell_user(&self, has_failed: bool) {
-        let what = match self.end.cause {
-            Cause::TimeLimit if !self.end.is_saved => "has reached its time limit",
-            Cause::OutOfMemory => "is out of memory",
-            Cause::Exited if has_failed => "was not started",
-            _ => return,
-        };
-        let Some(Work { launch, owner, .. }) = self.child.as_ref().map(|_| &*self.place.work) else { return };
-        let why = self.end.note.as_ref().map(|note| format!(": {note}")).unwrap_or_default();
-        let line = format!("mosq: job {} {what}{why}", self.part.placement.task);
-        let errors = self.path_of(launch.stderr.as_ref().unwrap_or(&launch.stdout));
-        let streams = [
-            Stream::Null,
-            Stream::File(errors, OFlag::O_WRONLY | OFlag::O_APPEND | OFlag::O_NONBLOCK),
-            Stream::Null,
-        ];
-        let plan = Plan { streams, ..Plan::of(owner, ["echo", &line].map(OsStr::new), launch.folder.path()) };
-        if let Ok(mut child) = plan.spawn() {
-            child.wait().await;
-        }
     }
 }
 

@@ -6,6 +6,7 @@ use crate::link::Owner;
 use linux::spawn::{Spawn, Spawned};
 use nix::fcntl::OFlag;
 use nix::sys::signal::{SigSet, Signal};
+use queue_api::variables::OWN_PID;
 use queue_api::{Exit, Text};
 use std::collections::HashSet;
 use std::ffi::{OsStr, OsString};
@@ -39,7 +40,7 @@ pub struct Plan<'a> {
     /// Of several with one name, the last counts.
     pub variables: Vec<&'a Text>,
     /// It waits at the [`gate`] before it runs its words.
-    pub is_gated: bool,
+    pub waits_for_move: bool,
     pub folder: &'a Path,
     /// The folder is entered with root's rights.
     pub is_folder_closed: bool,
@@ -75,7 +76,7 @@ impl<'a> Plan<'a> {
             group: None,
             words: words.into_iter().collect(),
             variables: Vec::new(),
-            is_gated: false,
+            waits_for_move: false,
             folder,
             is_folder_closed: false,
             umask: 0o077,
@@ -128,15 +129,20 @@ impl<'a> Plan<'a> {
     /// Starts the process. It leads a session.
     pub fn spawn(self) -> io::Result<Child> {
         let (mut names, migd) =
-            (HashSet::with_capacity(self.variables.len()), self.is_gated.then(|| api::beside("migd")));
+            (HashSet::with_capacity(self.variables.len()), self.waits_for_move.then(|| api::beside("migd")));
         let variables = self.variables.iter().rev().map(|variable| &variable.0[..]);
         let mut variables: Vec<&[u8]> =
             variables.filter(|variable| names.insert(variable.split(|byte| *byte == b'=').next())).collect();
         variables.reverse();
+        let mut calls = self.calls()?;
+        if let Some(at) = variables.iter().position(|variable| *variable == OWN_PID.as_bytes()) {
+            variables.remove(at);
+            calls.tell_pid(OWN_PID);
+        }
         let gate =
             migd.iter().flat_map(|migd| [migd.as_os_str(), "queue".as_ref(), "gate".as_ref(), "--".as_ref()]);
         let (spawned, pidfd) =
-            self.calls()?.start(&Vec::from_iter(gate.chain(self.words.iter().copied())), &variables)?;
+            calls.start(&Vec::from_iter(gate.chain(self.words.iter().copied())), &variables)?;
         match Receiver::from_owned_fd_unchecked(pidfd) {
             Ok(ended) => Ok(Child { pid: spawned.pid, ended, spawned: Some(spawned), end: ChildEnd::KILLED }),
             Err(error) => {

@@ -1,14 +1,13 @@
 //! Starts the ranks of a step within a run, and carries their input and output.
 
 use super::Launcher;
-use super::run::{Place, Run, own_variables, threads_variable};
+use super::place::{Place, own_variables, threads_variable};
 use super::spawn::{Child, Plan, Stream};
-use crate::link;
+use crate::link::{self, CpuQuota, Part};
 use nix::fcntl::{FcntlArg, OFlag, fcntl};
 use queue_api::step::{FromRanks, Step, ToRanks};
-use queue_api::{Exit, Share, Text};
-use std::cell::{Cell, RefCell};
-use std::collections::{BTreeMap, BTreeSet};
+use queue_api::{Share, Text};
+use std::collections::BTreeMap;
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
 use std::rc::Rc;
@@ -23,13 +22,6 @@ const PIECE: usize = 64 << 10;
 const PIECES: usize = 16;
 /// The most ranks that run in one run on one node.
 const MOST_RANKS: usize = 4096;
-
-/// The ranks that a launcher has started in one run.
-#[derive(Default)]
-pub struct Steps {
-    leaders: RefCell<BTreeSet<i32>>,
-    last_exit: Cell<Option<Exit>>,
-}
 
 /// The launcher's end of a pipe or a terminal must not block.
 fn unblocked(fd: impl Into<OwnedFd>) -> io::Result<OwnedFd> {
@@ -79,7 +71,7 @@ fn resize(terminal: &impl AsFd, (rows, columns): (u16, u16)) {
 }
 
 impl Rank {
-    fn start(place: &Place, step: &Step, variables: &[&[Text]], is_gated: bool) -> io::Result<Rank> {
+    fn start(place: &Place, step: &Step, variables: &[&[Text]], waits_for_move: bool) -> io::Result<Rank> {
         let (streams, input, output, errors) = match step.terminal {
             Some(size) => {
                 let master = nix::pty::posix_openpt(OFlag::O_RDWR | OFlag::O_NOCTTY | OFlag::O_CLOEXEC)?;
@@ -100,7 +92,7 @@ impl Rank {
         let plan = Plan {
             group: Some(&place.group),
             variables: variables.iter().copied().flatten().collect(),
-            is_gated,
+            waits_for_move,
             umask: step.umask,
             streams: streams.map(Stream::Open),
             has_terminal: step.terminal.is_some(),
@@ -141,77 +133,55 @@ async fn follow(
     let _ = to.send(FromRanks::Ended(number, end.exit)).await;
 }
 
-impl Steps {
-    /// The ranks that run.
-    pub fn leaders(&self) -> Vec<i32> {
-        self.leaders.borrow().iter().copied().collect()
-    }
-
-    pub fn last_exit(&self) -> Option<Exit> {
-        self.last_exit.get()
-    }
-
-    /// Kills the ranks, also those that have not entered the run's group yet.
-    pub fn kill(&self) {
-        self.leaders().into_iter().for_each(|pid| _ = linux::wait::kill(pid, libc::SIGKILL));
-    }
-
-    /// Starts the ranks of a step, and a task that serves them.
-    pub fn start(run: &Run, launcher: &Rc<Launcher>, step: Step, mut stream: UnixStream) {
-        let (place, launcher, placement) = (Rc::clone(&run.place), Rc::clone(launcher), &run.part.placement);
-        let is_ours = |(at, share): &(usize, &Share)| {
-            share.node == step.node && (!placement.is_shared || *at == run.part.share)
-        };
-        let mut ranks = BTreeMap::new();
-        let started = match placement.shares.iter().enumerate().find(is_ours) {
-            None => Err(format!("the job has no share of {}", step.node)),
-            Some(_) if step.ranks.len() + place.steps.leaders.borrow().len() > MOST_RANKS => {
-                Err(format!("a job runs {MOST_RANKS} ranks on a node at most"))
-            }
-            Some((_, share)) => {
-                let threads = [threads_variable(share)];
-                let own = own_variables(&place.scratch, share, launcher.has_gpus());
-                let unique: BTreeMap<_, _> =
-                    step.ranks.iter().map(|(number, variables)| (*number, variables)).collect();
-                unique.into_iter().try_for_each(|(number, variables)| {
-                    let rank = Rank::start(
-                        &place,
-                        &step,
-                        &[&threads, &step.environment, variables, &own],
-                        step.node != launcher.node,
-                    );
-                    let rank = rank.map_err(|error| error.to_string())?;
-                    place.steps.leaders.borrow_mut().insert(rank.child.pid);
-                    ranks.insert(number, rank);
-                    Ok(())
-                })
-            }
-        };
-        spawn_local(async move {
-            let mut started = started;
-            for rank in ranks.values().filter(|_| step.node != launcher.node) {
-                if started.is_ok() {
-                    started = launcher.pass_gate(&rank.child, &step.node).await;
-                }
-            }
-            let pids: Vec<i32> = ranks.values().map(|rank| rank.child.pid).collect();
-            if let Err(why) = started {
-                let _ = link::write(&mut stream, &FromRanks::Refused(why)).await;
-                let _ = stream.shutdown().await;
-                place.steps.signal(&pids, libc::SIGKILL);
-            }
-            let _ = serve(&place, ranks, stream).await;
-            place.steps.signal(&pids, libc::SIGKILL);
-        });
-    }
-
-    /// Signals the process groups of those among these ranks that run.
-    fn signal(&self, pids: &[i32], signal: i32) {
-        for pid in pids.iter().filter(|pid| self.leaders.borrow().contains(pid)) {
-            // It may not lead its group yet.
-            let _ = linux::wait::kill(-pid, signal).or_else(|_| linux::wait::kill(*pid, signal));
+/// Starts the ranks of a step, and a task that serves them.
+pub fn start(place: &Rc<Place>, part: &Part, launcher: &Rc<Launcher>, step: Step, mut stream: UnixStream) {
+    let (place, launcher, placement) = (Rc::clone(place), Rc::clone(launcher), &part.placement);
+    let is_ours = |(at, share): &(usize, &Share)| {
+        share.node == step.node && (!placement.is_shared || *at == part.share)
+    };
+    let mut ranks = BTreeMap::new();
+    let mut quota = CpuQuota { task: placement.number, cpus: 0 };
+    let started = match placement.shares.iter().enumerate().find(is_ours) {
+        None => Err(format!("the job has no share of {}", step.node)),
+        Some(_) if step.ranks.len() + place.steps.leaders.borrow().len() > MOST_RANKS => {
+            Err(format!("a job runs {MOST_RANKS} ranks on a node at most"))
         }
-    }
+        Some((_, share)) => {
+            quota.cpus = share.cpus;
+            let threads = [threads_variable(share)];
+            let own = own_variables(&place.scratch, share, launcher.has_gpus());
+            let unique: BTreeMap<_, _> =
+                step.ranks.iter().map(|(number, variables)| (*number, variables)).collect();
+            unique.into_iter().try_for_each(|(number, variables)| {
+                let rank = Rank::start(
+                    &place,
+                    &step,
+                    &[&threads, &step.environment, variables, &own],
+                    step.node != launcher.node,
+                );
+                let rank = rank.map_err(|error| error.to_string())?;
+                place.steps.leaders.borrow_mut().insert(rank.child.pid);
+                ranks.insert(number, rank);
+                Ok(())
+            })
+        }
+    };
+    spawn_local(async move {
+        let mut started = started;
+        for rank in ranks.values().filter(|_| step.node != launcher.node) {
+            if started.is_ok() {
+                started = launcher.move_and_release(&rank.child, &step.node, quota).await;
+            }
+        }
+        let pids: Vec<i32> = ranks.values().map(|rank| rank.child.pid).collect();
+        if let Err(why) = started {
+            let _ = link::write(&mut stream, &FromRanks::Refused(why)).await;
+            let _ = stream.shutdown().await;
+            place.steps.signal(&pids, libc::SIGKILL);
+        }
+        let _ = serve(&place, ranks, stream).await;
+        place.steps.signal(&pids, libc::SIGKILL);
+    });
 }
 
 /// Serves ranks until the last has ended, or their command has.

@@ -5,11 +5,11 @@ use super::disk::Then;
 use super::job::Job;
 use super::{Client, Server};
 use crate::error;
-use crate::link::{Order, RunOrder};
+use crate::link::{Order, RunOrder, Serial};
 use crate::store::chosen_indices;
 use crate::store::records::{Cancelled, TaskRecord};
 use api::ErrorKind;
-use queue_api::{Action, Change, Exit, Indices, Outcome, State, Target};
+use queue_api::{Action, Change, Exit, Indices, Outcome, Reason, State, Target};
 
 /// The state of one of a target's tasks.
 fn state_of(job: &Job, wanted: Option<&Indices>) -> State {
@@ -129,7 +129,8 @@ impl Server {
     ) -> u64 {
         let Some(job) = self.jobs.get_mut(id) else { return 0 };
         let mut count = 0;
-        for unstarted in [&mut job.waiting, &mut job.blocked] {
+        let is_held_back = job.obstacle.is_some_and(|reason| reason != Reason::Recovery);
+        for (unstarted, was_held_back) in [(&mut job.waiting, is_held_back), (&mut job.blocked, true)] {
             let indices = chosen_indices(unstarted, &[wanted]).into_owned();
             if !indices.is_empty() {
                 indices.iter().for_each(|index| _ = unstarted.remove(index));
@@ -139,6 +140,7 @@ impl Server {
                     indices,
                     at_ms: self.now_ms,
                     by,
+                    was_held_back,
                     note: note.map(String::from),
                 });
             }
@@ -327,14 +329,20 @@ impl Server {
         Ok(count)
     }
 
-    /// Ends the allocation of a client.
-    pub(super) fn finish(&mut self, client: &Client, exit: Exit) {
-        let is_its = |job: &&Job| {
+    /// The job and the run of a client's allocation.
+    pub(super) fn allocation_of(&self, client: &Client) -> Option<(u64, Serial)> {
+        let is_its = |job: &Job| {
             job.holder.as_ref().is_some_and(|holder| holder.answers.same_channel(&client.answers))
         };
-        let found =
-            self.runs.values().filter_map(|run| self.jobs.get(run.job)).find(is_its).map(|job| job.record.id);
-        if let Some(id) = found {
+        self.runs
+            .values()
+            .find(|run| self.jobs.get(run.job).is_some_and(is_its))
+            .map(|run| (run.job, run.serial))
+    }
+
+    /// Ends the allocation of a client.
+    pub(super) fn finish(&mut self, client: &Client, exit: Exit) {
+        if let Some((id, _)) = self.allocation_of(client) {
             self.order_running(id, None, |task| task.exit = Some(exit), &RunOrder::Stop { at_once: true });
         }
     }

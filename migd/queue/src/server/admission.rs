@@ -7,7 +7,7 @@ use crate::error;
 use crate::store::Stored;
 use crate::store::records::{Environment, JobRecord, Program};
 use api::{ApiError, ErrorKind, quantity};
-use queue_api::{Launch, MAX_SCRIPT, Memory, Response, Spec, Text};
+use queue_api::{Dialect, Launch, MAX_SCRIPT, Memory, Response, Spec, Text};
 use setup::config::NamedQueue;
 use std::collections::BTreeSet;
 use std::path::Component;
@@ -115,6 +115,11 @@ fn check_launch(spec: &Spec, launch: &Launch) -> Result<(), ApiError> {
     Ok(())
 }
 
+/// The memory for each CPU of a job that names none, bytes.
+pub fn default_memory(queue: &NamedQueue) -> u64 {
+    queue.default_mem_per_cpu.unwrap_or(USUAL_MEMORY)
+}
+
 fn may_use(client: &Client, queue: &NamedQueue) -> bool {
     let is_member = |name: &String| {
         let group = nix::unistd::Group::from_name(name).ok().flatten();
@@ -134,7 +139,7 @@ impl Server {
         let Some(queue) = self.rules.queues.get(&name) else {
             let all = Vec::from_iter(self.rules.queues.keys().map(String::as_str)).join(", ");
             return Err(wrong(
-                format!("there is no queue `{}`", api::files::shortened(&name)),
+                format!("there is no queue `{}`", api::shortened(&name)),
                 &format!("name one of these: {all}"),
             ));
         };
@@ -148,7 +153,7 @@ impl Server {
         let resources = &mut spec.resources;
         resources.time_secs =
             resources.time_secs.or(queue.default_time.or(queue.max_time).map(|time| time.as_secs()));
-        resources.memory.get_or_insert(Memory::PerCpu(queue.default_mem_per_cpu.unwrap_or(USUAL_MEMORY)));
+        resources.memory.get_or_insert(Memory::PerCpu(default_memory(queue)));
         if let Some(most) =
             queue.max_time.filter(|most| resources.time_secs > Some(most.as_secs()) && !client.is_root())
         {
@@ -181,7 +186,13 @@ impl Server {
             Some(Memory::PerCpu(bytes)) => bytes.saturating_mul(least.cpus.into()),
             None => 0,
         };
-        let needs = format!("{} CPUs and {} on {} nodes", least.cpus, quantity::bytes(memory), least.nodes);
+        let some = |count: u32, noun: &str| format!("{count} {noun}{}", if count == 1 { "" } else { "s" });
+        let needs = format!(
+            "{} and {} on {}",
+            some(least.cpus, "CPU"),
+            quantity::bytes(memory),
+            some(least.nodes, "node")
+        );
         let exceeds = |quota: &setup::config::Quota| {
             quota.cpus.is_some_and(|most| u64::from(least.cpus) > most)
                 || quota.mem.is_some_and(|most| memory > most)
@@ -248,10 +259,14 @@ impl Server {
     pub(super) fn examine(
         &self,
         client: &Client,
-        spec: Spec,
+        mut spec: Spec,
         launch: &Launch,
     ) -> Result<JobRecord, ApiError> {
         check_launch(&spec, launch)?;
+        // Slurm's scripts and tools expect each job to have an account.
+        if launch.dialect == Dialect::Slurm {
+            spec.account.get_or_insert_with(|| client.owner.name.clone());
+        }
         let mut record = JobRecord {
             owner: (*client.owner).clone(),
             spec,

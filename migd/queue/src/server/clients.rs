@@ -2,15 +2,16 @@
 
 use super::{Answer, Client, Event, Service, requests};
 use crate::link::{self, Owner, Stream};
-use queue_api::{Entry, Filter, Request, Response, State, Target};
+use queue_api::{Entry, Filter, Request, Response, State, StepEntry, Target};
 use std::io;
 use std::sync::Arc;
 use tokio::io::{AsyncWrite, BufReader};
 use tokio::sync::mpsc;
 
-/// The entries in one frame.
+/// The most entries in one frame, and the weight of their steps at which it is full.
 const ENTRIES: usize = 1000;
-/// The most tasks that have ended in one answer.
+const STEPS_WEIGHT: usize = 4 << 20;
+/// The most tasks that have ended in one answer, together with their steps.
 const MOST_ENDED: usize = 1_000_000;
 
 /// Removes what only the owner and root may read.
@@ -19,6 +20,19 @@ fn hide(entries: &mut [Entry], reader: &Owner) {
         .iter_mut()
         .filter(|entry| !reader.may_act_for(entry.uid, &entry.user))
         .for_each(|entry| entry.note = None);
+}
+
+/// Takes as many entries as one frame holds.
+fn next_frame(entries: &mut impl Iterator<Item = Entry>) -> Vec<Entry> {
+    let (mut frame, mut weight) = (Vec::new(), 0);
+    while frame.len() < ENTRIES
+        && weight < STEPS_WEIGHT
+        && let Some(entry) = entries.next()
+    {
+        weight += entry.steps.iter().flatten().map(StepEntry::weight).sum::<usize>();
+        frame.push(entry);
+    }
+    frame
 }
 
 fn all_of(target: Target) -> Filter {
@@ -83,7 +97,7 @@ impl Service {
         let read = move |store: &mut crate::store::Store| {
             let mut live = std::collections::HashMap::<u64, Vec<queue_api::Tasks>>::new();
             entries.iter().for_each(|entry| live.entry(entry.job).or_default().push(entry.tasks.clone()));
-            let most = entries.len() + MOST_ENDED;
+            let mut count = 0;
             store.history(&filter, |entry| {
                 let covers = |tasks: &queue_api::Tasks| match (tasks, &entry.tasks) {
                     (queue_api::Tasks::Many(array), queue_api::Tasks::One(index)) => {
@@ -92,11 +106,11 @@ impl Service {
                     (tasks, other) => tasks == other,
                 };
                 if !live.get(&entry.job).is_some_and(|all| all.iter().any(covers)) {
-                    entries.push(entry);
+                    count += 1 + entry.steps.as_ref().map_or(0, Vec::len); entries.push(entry);
                 }
                 anyhow::ensure!(
-                    entries.len() <= most,
-                    "more than {MOST_ENDED} tasks are asked for; name a later time, or use `mosq usage`"
+                    count <= MOST_ENDED,
+                    "more than {MOST_ENDED} tasks and steps are asked for; name a later time, or use `mosq usage`"
                 );
                 Ok(())
             })?;
@@ -119,7 +133,7 @@ impl Service {
                 hide(&mut entries, reader);
                 let mut entries = entries.into_iter();
                 while entries.len() > 0 {
-                    link::write(to, &Response::Entries(entries.by_ref().take(ENTRIES).collect())).await?;
+                    link::write(to, &Response::Entries(next_frame(&mut entries))).await?;
                 }
                 Response::Done
             }

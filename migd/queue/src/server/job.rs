@@ -170,6 +170,7 @@ impl Job {
         wanted: &[Option<&Indices>],
         of_blocked: Reason,
         now_ms: u64,
+        with_steps: bool,
     ) -> impl Iterator<Item = Entry> {
         let (reason, expected_ms) = self.reason();
         let unstarted = [(&self.waiting, reason, expected_ms), (&self.blocked, of_blocked, None)].into_iter();
@@ -185,7 +186,7 @@ impl Job {
         unstarted.chain(self.live.iter().filter(move |(index, _)| is_wanted(**index)).map(
             move |(index, task)| Entry {
                 reason: (task.state != State::Running).then_some(reason),
-                ..self.record.entry_of(*index, task, now_ms)
+                ..self.record.entry_of(*index, task, now_ms, with_steps)
             },
         ))
     }

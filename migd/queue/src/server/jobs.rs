@@ -141,7 +141,8 @@ impl Jobs {
         if spec.after_any_one { verdicts.max() } else { verdicts.min() }.unwrap_or(Verdict::Met)
     }
 
-    fn obstacle(&self, job: &Job, now_ms: u64) -> Option<Reason> {
+    /// Why no task of a job may start.
+    pub fn obstacle(&self, job: &Job, now_ms: u64) -> Option<Reason> {
         Some(match self.verdict(job) {
             _ if job.record.is_held_by_root => Reason::HeldByRoot,
             _ if job.record.spec.hold => Reason::Held,

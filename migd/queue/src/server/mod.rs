@@ -5,7 +5,7 @@
 //! | this one | the state, and the events |
 //! | `service` | the tasks that feed it: the database, links to launchers, clients |
 //! | `job`, `jobs`, `nodes`, `disk` | the parts of its state |
-//! | `admission`, `requests`, `actions` | what users ask |
+//! | `admission`, `forecast`, `requests`, `actions` | what users ask |
 //! | `schedule` | asks [`loadsched::queue`] what starts, moves and is parked |
 //! | `runs`, `reports` | tasks that run, and what launchers tell of them |
 
@@ -13,6 +13,7 @@ mod actions;
 mod admission;
 mod clients;
 mod disk;
+mod forecast;
 mod job;
 mod jobs;
 mod nodes;
@@ -24,7 +25,7 @@ mod service;
 #[cfg(test)]
 mod simulation;
 
-pub use service::Service;
+pub use service::{Dial, Service};
 
 use crate::link::{Order, Owner, Report, Serial};
 use crate::store::Stored;
@@ -32,12 +33,13 @@ use crate::store::records::{Environment, Meta};
 use disk::{Disk, Then, Written};
 use job::Job;
 use jobs::Jobs;
-use loadsched::queue::Usage;
+use loadsched::queue::{Stalls, Usage};
 use nodes::Nodes;
 use queue_api::{DEFAULT_QUEUE, Details, Entry, Filter, Request, Response, Target};
 use runs::Run;
 use setup::config::{NamedQueue, QueueSettings};
 use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::net::IpAddr;
 use std::path::PathBuf;
 use std::sync::{Arc, Weak};
 use tokio::sync::mpsc::UnboundedSender;
@@ -88,6 +90,8 @@ pub enum Event {
     Written(Box<Written>),
     /// This comes each second: the nodes that are not down, and whether they are more than half of all.
     Members(Vec<String>, bool),
+    /// A node has this address.
+    Address(String, IpAddr),
     /// Another server may have the database now.
     Deposed,
 }
@@ -99,6 +103,7 @@ pub struct Rules {
     queues: BTreeMap<String, NamedQueue>,
     default_queue: String,
     node_timeout_ms: u64,
+    kill_wait_secs: u64,
 }
 
 impl Rules {
@@ -114,6 +119,7 @@ impl Rules {
             queues,
             default_queue,
             node_timeout_ms: settings.node_timeout.as_millis() as u64,
+            kill_wait_secs: settings.kill_wait.as_secs(),
         }
     }
 
@@ -141,6 +147,7 @@ pub struct Server {
     runs: BTreeMap<Serial, Run>,
     next_serial: Serial,
     usage: Usage,
+    stalls: Stalls,
     disk: Disk,
     environments: HashMap<String, Weak<Environment>>,
     /// The requests that wait for the nodes' first words.
@@ -161,6 +168,7 @@ impl Server {
             runs: BTreeMap::new(),
             next_serial: meta.epoch << 40,
             usage,
+            stalls: Stalls::new(),
             disk: disk(meta),
             environments: HashMap::new(),
             early: Some(Vec::new()),
@@ -198,6 +206,10 @@ impl Server {
             }
             Event::Written(written) => self.follow(*written),
             Event::Members(names, is_majority) => self.count_members(&names, is_majority),
+            Event::Address(name, address) => {
+                let node = self.nodes.place(&name, now_ms);
+                self.nodes[node].address = Some(address);
+            }
             Event::Deposed => {}
         }
     }

@@ -11,6 +11,7 @@ use tokio::sync::mpsc::UnboundedSender;
 #[derive(Default)]
 pub struct Node {
     pub name: String,
+    pub address: Option<std::net::IpAddr>,
     /// What it has told last.
     pub offer: Option<Offer>,
     /// The way to its launcher.

@@ -3,7 +3,7 @@
 use super::Server;
 use super::disk::Then;
 use crate::link::{Cause, End, Held, Order, Report, RunOrder, RunReport, Serial};
-use queue_api::State;
+use queue_api::{State, StepEntry, journal};
 
 impl Server {
     pub(super) fn hear(&mut self, node: usize, report: Report) {
@@ -25,6 +25,7 @@ impl Server {
             Report::Run(serial, RunReport::Ended(_)) => self.disk.then(Then::Forget(node, serial)),
             Report::Run(serial, RunReport::Outgrown(bytes)) => self.grow(serial, node, bytes),
             Report::Run(serial, RunReport::Moved(to, failure)) => self.note_move(serial, &to, failure),
+            Report::Run(serial, RunReport::Steps(news)) => self.note_steps(serial, news),
             Report::Run(serial, RunReport::NotSaved(why)) => {
                 self.runs.entry(serial).and_modify(|run| (run.can_park, run.is_ending) = (false, false));
                 self.change_task(serial, |task| task.note = Some(format!("it cannot be saved: {why}")));
@@ -44,6 +45,12 @@ impl Server {
             self.disk.batch.tasks.insert((run.job, run.index), Some(task.clone()));
         }
         self.has_news = true;
+    }
+
+    pub(super) fn note_steps(&mut self, serial: Serial, news: Vec<StepEntry>) {
+        if !news.is_empty() {
+            self.change_task(serial, |task| journal::merge(&mut task.steps, news));
+        }
     }
 
     pub(super) fn note_used(&mut self, serial: Serial, bytes: u64) {

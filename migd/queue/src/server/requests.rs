@@ -38,12 +38,14 @@ fn unknown(target: &Target) -> ApiError {
 /// The jobs that a request names.
 fn named(request: &mut Request) -> (&mut [Target], &mut [Dependency]) {
     match request {
-        Request::Submit(spec, _) | Request::Check(spec, _) => (&mut [], &mut spec.after),
+        Request::Submit(spec, _) | Request::Check(spec, _) | Request::Forecast(spec, _) => {
+            (&mut [], &mut spec.after)
+        }
         Request::List(filter) => (&mut filter.targets, &mut []),
         Request::Show(target) | Request::Wait(target) => (std::slice::from_mut(target), &mut []),
         Request::Act(Action::Update(Change { after: Some(after), .. }), targets) => (targets, after),
         Request::Act(_, targets) => (targets, &mut []),
-        Request::Finish(_) | Request::Usage(..) | Request::Overview => (&mut [], &mut []),
+        Request::Steps(_) | Request::Finish(_) | Request::Usage(..) | Request::Overview => (&mut [], &mut []),
     }
 }
 
@@ -102,6 +104,15 @@ impl Server {
             Request::Check(spec, launch) => {
                 self.examine(&client, *spec, &launch).map_or_else(refuse, |_| client.say(Response::Done))
             }
+            Request::Forecast(spec, launch) => self
+                .forecast(&client, *spec, &launch)
+                .map_or_else(refuse, |entry| client.say(Response::Forecast(entry.into()))),
+            Request::Steps(news) => {
+                if let Some((_, serial)) = self.allocation_of(&client) {
+                    self.note_steps(serial, news);
+                }
+                client.say(Response::Done);
+            }
             Request::Finish(exit) => self.finish(&client, exit),
             Request::List(filter) => self.list(&client, filter),
             Request::Show(target) => self.show(&client, target).unwrap_or_else(refuse),
@@ -132,7 +143,8 @@ impl Server {
         for (job, indices) in named.chain(all.into_iter().flatten()) {
             if (entries.len() < most || !job.live.is_empty()) && is_chosen(filter, &job.record) {
                 entries.extend(
-                    job.entries(indices, self.jobs.reason_of_blocked(job), self.now_ms).filter(is_wanted),
+                    job.entries(indices, self.jobs.reason_of_blocked(job), self.now_ms, filter.with_steps)
+                        .filter(is_wanted),
                 );
             }
         }
@@ -212,6 +224,8 @@ impl Server {
                 nodes,
                 default_time_secs: queue.default_time.map(|time| time.as_secs()),
                 max_time_secs: queue.max_time.map(|time| time.as_secs()),
+                default_memory_per_cpu: super::admission::default_memory(queue),
+                groups: (!queue.users.is_empty() || !queue.groups.is_empty()).then(|| queue.groups.clone()),
                 priority: queue.priority,
                 ..QueueEntry::default()
             };
@@ -234,6 +248,7 @@ impl Server {
                 };
                 NodeEntry {
                     name: node.name.clone(),
+                    address: node.address,
                     is_up: node.is_linked(),
                     is_draining: offer.is_draining,
                     cpus: (reserved.cpus, offer.cpus),
@@ -248,6 +263,11 @@ impl Server {
             })
             .collect();
         nodes.sort_by(|one, other| one.name.cmp(&other.name));
-        Overview { server: self.rules.node.clone(), queues: queues.into_values().collect(), nodes }
+        Overview {
+            server: self.rules.node.clone(),
+            kill_wait_secs: self.rules.kill_wait_secs,
+            queues: queues.into_values().collect(),
+            nodes,
+        }
     }
 }

@@ -6,7 +6,7 @@ use super::nodes::Nodes;
 use crate::link::{Cause, End, Order, Part, RunOrder, Serial, Work};
 use crate::store::records::{JobRecord, TaskRecord};
 use loadsched::queue::{self as order, Amount};
-use queue_api::{Exit, Launch, Placement, Response, Share, State, Sum};
+use queue_api::{Exit, Launch, Placement, Response, Share, State, Sum, node_order};
 use std::collections::BTreeMap;
 
 /// How often a task is started again after the loss of a node. It may be the cause.
@@ -111,7 +111,7 @@ impl Server {
     }
 
     /// A share with its node's name, and with the lowest free numbers of its counted resources.
-    fn named_share(&self, share: &order::Share) -> Share {
+    pub(super) fn named_share(&self, share: &order::Share) -> Share {
         let node = &self.nodes[share.node].name;
         let free = |(kind, count): (&String, u32)| {
             let tasks = self.runs.values().filter_map(|run| self.jobs.get(run.job)?.live.get(&run.index));
@@ -132,7 +132,9 @@ impl Server {
 
     /// Starts a task: the one of this index, which has a record, or else the first that waits.
     pub(super) fn start(&mut self, id: u64, index: Option<u32>, shares: &[order::Share]) -> Option<()> {
-        let shares: Vec<Share> = shares.iter().map(|share| self.named_share(share)).collect();
+        let mut shares: Vec<Share> = shares.iter().map(|share| self.named_share(share)).collect();
+        // Scripts take the first node of any list for that of the script and of rank 0.
+        shares.sort_by(|one, other| node_order(&one.node).cmp(&node_order(&other.node)));
         let job = self.jobs.get_mut(id)?;
         let index = index.or_else(|| job.waiting.iter().next())?;
         let earlier = match job.live.get(&index) {
@@ -144,6 +146,9 @@ impl Server {
                 TaskRecord { number, restarts: job.record.reruns, ..TaskRecord::default() }
             }
         };
+        let home = if job.record.is_shared { &shares[0].node } else { &job.record.submit_node }.clone();
+        let network_of =
+            self.nodes.find(if job.record.is_allocation { &job.record.submit_node } else { &home });
         let placement = Placement {
             task: job.record.task_id(index),
             number: earlier.number,
@@ -152,6 +157,8 @@ impl Server {
             submit_node: job.record.submit_node.clone(),
             is_shared: job.record.is_shared,
             user: (job.record.owner.uid, job.record.owner.name.clone()),
+            gid: job.record.owner.gid,
+            address: network_of.and_then(|node| self.nodes[node].address),
         };
         self.next_serial += 1;
         let part = Part {
@@ -161,9 +168,6 @@ impl Server {
             limit_ms: limit_ms(&job.record, &earlier),
             resumes: earlier.is_saved,
         };
-        let home =
-            if job.record.is_shared { &part.placement.shares[0].node } else { &job.record.submit_node }
-                .clone();
         job.holder.iter().for_each(|holder| {
             holder.say(Response::Granted(Box::new(part.placement.clone()), Box::new(job.record.spec.clone())))
         });
@@ -220,7 +224,8 @@ impl Server {
     }
 
     /// Takes the end of one part of a run. The others are stopped, and the task ends with the last.
-    pub(super) fn end_part(&mut self, serial: Serial, node: usize, end: End) {
+    pub(super) fn end_part(&mut self, serial: Serial, node: usize, mut end: End) {
+        self.note_steps(serial, std::mem::take(&mut end.steps));
         let Some(run) = self.runs.get_mut(&serial) else { return };
         let Some(at) = run.parts.iter().position(|(own, end)| *own == node && end.is_none()) else { return };
         if let (Cause::Unfit, Some(job)) = (end.cause, self.jobs.get_mut(run.job)) {

@@ -154,6 +154,7 @@ impl Server {
             waiting: &waiting.collect::<Vec<_>>(),
             limits: &limits.left,
             usage: &self.usage,
+            stalls: &self.stalls,
         })
     }
 
@@ -161,10 +162,11 @@ impl Server {
     pub(super) fn schedule(&mut self) {
         let candidates = self.candidates();
         if candidates.is_empty() {
-            return;
+            return self.stalls.clear();
         }
         let (mut plan, serials) =
             (self.consult(&candidates, order::decide), Vec::from_iter(self.runs.keys().copied()));
+        self.stalls = std::mem::take(&mut plan.stalls);
         if plan.waits.iter().all(Option::is_none) {
             self.prefer_homes(&candidates, &mut plan);
         }

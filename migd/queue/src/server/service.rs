@@ -2,12 +2,14 @@
 
 use super::disk::Disk;
 use super::{Event, Inheritance, Rules, Server, jobs};
-use crate::gateway::Gateway;
-use crate::link::{self, Report};
+use crate::Cluster;
+use crate::link::{self, Caller, Report, Stream};
 use crate::store::{Location, Store};
 use anyhow::Result;
 use loadsched::queue::Usage;
-use std::collections::{BTreeSet, HashSet};
+use setup::config::Config;
+use std::collections::{BTreeSet, HashMap};
+use std::pin::Pin;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 use tokio::sync::{Semaphore, mpsc, oneshot};
@@ -19,6 +21,10 @@ const READERS: usize = 4;
 /// The pause before a launcher is dialled again, and how long that may take.
 const DIAL_PAUSE: Duration = Duration::from_millis(500);
 const DIAL_LIMIT: Duration = Duration::from_secs(10);
+
+/// Connects with the launcher of a node.
+pub type Dial =
+    Arc<dyn Fn(Arc<str>, Caller) -> Pin<Box<dyn Future<Output = Result<Stream>> + Send>> + Send + Sync>;
 
 /// The way to a server that runs.
 #[derive(Clone)]
@@ -52,7 +58,12 @@ pub(super) fn inherit(store: &mut Store) -> Result<Option<Inheritance>> {
 
 impl Service {
     /// Starts a server. `None`: another node has the database.
-    pub async fn start(gateway: &Arc<Gateway>, location: Location) -> Result<Option<Service>> {
+    pub async fn start(
+        config: &Config,
+        cluster: Arc<dyn Cluster>,
+        dial: Dial,
+        location: Location,
+    ) -> Result<Option<Service>> {
         let ((events, arrivals), (batches, to_write)) =
             (mpsc::unbounded_channel(), std::sync::mpsc::channel());
         let ((tell, told), place, written) = (oneshot::channel(), location.clone(), events.clone());
@@ -68,12 +79,12 @@ impl Service {
             }
         })?;
         let Some(inheritance) = told.await?? else { return Ok(None) };
-        let (config, epoch) = (&gateway.config, inheritance.meta.epoch);
+        let epoch = inheritance.meta.epoch;
         tracing::info!(epoch, jobs = inheritance.jobs.len(), "this node serves the queue");
         let rules = Rules::new(&config.name, &config.shared, &config.queue);
         let server = Server::new(rules, inheritance, |meta| Disk::new(meta, batches), now_ms());
         let service = Service { events, location, readers: Arc::new(Semaphore::new(READERS)) };
-        let members = service.clone().follow_members(Arc::clone(gateway), epoch);
+        let members = service.clone().follow_members(cluster, dial, epoch);
         tokio::spawn(async move {
             tokio::select! { () = run(server, arrivals) => {}, () = members => {} }
         });
@@ -99,24 +110,30 @@ impl Service {
         told.await?
     }
 
-    async fn follow_members(self, gateway: Arc<Gateway>, epoch: u64) {
-        let (mut links, mut known) = (JoinSet::new(), HashSet::new());
+    async fn follow_members(self, cluster: Arc<dyn Cluster>, dial: Dial, epoch: u64) {
+        let (mut links, mut known) = (JoinSet::new(), HashMap::new());
         loop {
-            let members = gateway.cluster.members();
+            let members = cluster.members();
             let names: Vec<String> = members.up.iter().map(|(name, _)| name.clone()).collect();
-            for name in names.iter().filter(|name| known.insert(name.to_string())) {
-                links.spawn(self.clone().keep_link(Arc::clone(&gateway), name.as_str().into(), epoch));
+            for (name, address) in &members.up {
+                let before = known.insert(name.clone(), address.ip());
+                if before != Some(address.ip()) {
+                    let _ = self.events.send(Event::Address(name.clone(), address.ip()));
+                }
+                if before.is_none() {
+                    links.spawn(self.clone().keep_link(Arc::clone(&dial), name.as_str().into(), epoch));
+                }
             }
             let _ = self.events.send(Event::Members(names, members.up.len() * 2 > members.known));
             sleep(Duration::from_secs(1)).await;
         }
     }
 
-    async fn keep_link(self, gateway: Arc<Gateway>, node: Arc<str>, epoch: u64) {
+    async fn keep_link(self, dial: Dial, node: Arc<str>, epoch: u64) {
         let mut last_failure = String::new();
         loop {
             let failure = self
-                .link(&gateway, &node, epoch)
+                .link(&dial, &node, epoch)
                 .await
                 .map_or_else(|error| format!("{error:#}"), |()| String::new());
             if failure != last_failure {
@@ -127,9 +144,9 @@ impl Service {
         }
     }
 
-    async fn link(&self, gateway: &Arc<Gateway>, node: &Arc<str>, epoch: u64) -> Result<()> {
+    async fn link(&self, dial: &Dial, node: &Arc<str>, epoch: u64) -> Result<()> {
         let greeted = async {
-            let mut stream = gateway.to_launcher(node, link::Caller::Server { epoch }).await?;
+            let mut stream = dial(Arc::clone(node), Caller::Server { epoch }).await?;
             anyhow::Ok((link::read::<Report>(&mut stream).await?, stream))
         };
         let (hello, stream) = timeout(DIAL_LIMIT, greeted).await??;

@@ -66,7 +66,11 @@ impl Store {
             }
             self.each_task(id, since_ms, |index, task| {
                 let is_named = wanted.iter().any(|some| some.is_none_or(|some| some.contains(index)));
-                if is_named && is_wanted(task.state) { each(job.entry_of(index, &task, 0)) } else { Ok(()) }
+                if is_named && is_wanted(task.state) {
+                    each(job.entry_of(index, &task, 0, filter.with_steps))
+                } else {
+                    Ok(())
+                }
             })?;
         }
         Ok(())

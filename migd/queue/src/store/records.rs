@@ -1,7 +1,7 @@
 //! The records of the database. They are stored as JSON, so their fields keep their names.
 
 use crate::link::{Owner, Serial};
-use queue_api::{Array, Entry, Exit, Indices, Launch, Share, Spec, State, TaskId, Tasks, Text};
+use queue_api::{Array, Entry, Exit, Indices, Launch, Share, Spec, State, StepEntry, TaskId, Tasks, Text};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -51,6 +51,8 @@ pub struct Cancelled {
     pub at_ms: u64,
     /// Absent: the queue has cancelled them, for the reason in `note`.
     pub by: Option<u32>,
+    /// See [`Entry`].
+    pub was_held_back: bool,
     pub note: Option<String>,
 }
 
@@ -97,6 +99,8 @@ pub struct TaskRecord {
     pub is_requeued: bool,
     pub is_saved: bool,
     pub note: Option<String>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub steps: Vec<StepEntry>,
 }
 
 impl JobRecord {
@@ -143,24 +147,26 @@ impl JobRecord {
             time_secs: resources.time_secs,
             submitted_ms: self.submitted_ms,
             restarts: self.reruns,
+            is_allocation: self.is_allocation,
             ..Entry::default()
         }
     }
 
     /// The entry of those among `indices` that were cancelled together.
     pub fn entry_of_cancelled(&self, cancelled: &Cancelled, indices: &Indices) -> Entry {
-        let Cancelled { at_ms, by, note, .. } = cancelled.clone();
+        let Cancelled { at_ms, by, was_held_back, note, .. } = cancelled.clone();
         Entry {
             state: State::Cancelled,
             ended_ms: Some(at_ms),
             cancelled_by: by,
+            was_held_back,
             note,
             ..self.entry(indices)
         }
     }
 
     /// The entry of a task that has been started.
-    pub fn entry_of(&self, index: u32, task: &TaskRecord, now_ms: u64) -> Entry {
+    pub fn entry_of(&self, index: u32, task: &TaskRecord, now_ms: u64, with_steps: bool) -> Entry {
         let usual = self.entry(&Indices::default());
         let running_ms =
             if task.state == State::Running { now_ms.saturating_sub(task.running_since_ms) } else { 0 };
@@ -183,6 +189,7 @@ impl JobRecord {
             restarts: task.restarts,
             is_saved: task.is_saved,
             note: task.note.clone(),
+            steps: with_steps.then(|| task.steps.clone()),
             ..usual
         }
     }

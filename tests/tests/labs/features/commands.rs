@@ -2,7 +2,7 @@
 
 use super::{Feature, Instead, Same, Yes};
 
-const CHECKPOINTS: &str = "tests/tests/labs/checkpoints.rs";
+const CHECKPOINTS: &str = "tests/tests/labs/recovery/checkpoints.rs";
 
 pub const FEATURES: &[Feature] = &[
     (
@@ -20,7 +20,7 @@ pub const FEATURES: &[Feature] = &[
     (
         "the command is killed while it has the process frozen",
         Yes("checkpoint/tests/dump_cli.rs", "a_dump_that_is_killed_lets_the_process_go"),
-        Yes("tests/tests/labs/faults.rs", "homes_shepherd_is_killed_in_the_middle_of_a_move"),
+        Yes("tests/tests/labs/recovery/faults.rs", "homes_shepherd_is_killed_in_the_middle_of_a_move"),
         "",
     ),
     (
@@ -32,14 +32,14 @@ pub const FEATURES: &[Feature] = &[
     (
         "a job with checkpoints loses its host",
         Instead("does not apply"),
-        Yes("tests/tests/labs/fault_matrix.rs", "jobs_with_checkpoints_outlive_faults"),
+        Yes("tests/tests/labs/recovery/fault_matrix.rs", "jobs_with_checkpoints_outlive_faults"),
         "it starts again at home; [limits](checkpoints.md#limits)",
     ),
     (
         "a process of such a job is killed on its host for lack of memory",
         Instead("does not apply"),
         Yes(
-            "tests/tests/labs/checkpoints.rs",
+            "tests/tests/labs/recovery/checkpoints.rs",
             "a_job_whose_child_is_killed_for_lack_of_memory_starts_again_and_its_neighbour_stays",
         ),
         "the job starts again at home",
@@ -48,21 +48,24 @@ pub const FEATURES: &[Feature] = &[
         "such a job loses its home shepherd",
         Instead("does not apply"),
         Yes(
-            "tests/tests/labs/checkpoints.rs",
+            "tests/tests/labs/recovery/checkpoints.rs",
             "files_locks_and_signals_are_those_of_the_checkpoint_when_the_home_shepherd_dies",
         ),
         "`mosstandby` starts it again",
     ),
     (
-        "files that such a job has changed away are put back by hand or by an heir",
-        Yes("tests/tests/labs/shelves.rs", "an_heir_takes_back_the_names_that_the_job_has_changed_away"),
+        "files that such a job has changed away are put back by hand or by a successor",
+        Yes(
+            "tests/tests/labs/recovery/shelves.rs",
+            "a_successor_takes_back_the_names_that_the_job_has_changed_away",
+        ),
         Instead("does not apply"),
         "by the journal beside the checkpoint",
     ),
     (
         "a job with checkpoints loses its home",
         Yes(
-            "tests/tests/labs/shelves.rs",
+            "tests/tests/labs/recovery/shelves.rs",
             "one_node_takes_over_the_job_of_a_dead_home_but_not_of_one_that_is_only_cut_off",
         ),
         Same,
@@ -71,7 +74,7 @@ pub const FEATURES: &[Feature] = &[
     (
         "the link to home is cut",
         Instead("does not apply"),
-        Yes("tests/tests/labs/cuts.rs", "a_cut_is_a_pause_that_no_program_notices"),
+        Yes("tests/tests/labs/recovery/cuts.rs", "a_cut_is_a_pause_that_no_program_notices"),
         "a pause, for as long as the job's patience lasts",
     ),
 ];

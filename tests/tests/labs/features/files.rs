@@ -41,7 +41,7 @@ pub const FEATURES: &[Feature] = &[
         "a program whose file is deleted or replaced, or that runs from a memfd",
         Yes(GONE_PROGRAMS, "a_program_in_memory"),
         Yes(
-            "tests/tests/labs/new_programs.rs",
+            "tests/tests/labs/processes/new_programs.rs",
             "a_program_that_is_removed_or_replaced_moves_and_stays_itself",
         ),
         "one from a memfd stays at home; migckpt dump --with-programs has programs and libraries in the image in any case",
@@ -72,7 +72,7 @@ pub const FEATURES: &[Feature] = &[
     ),
     (
         "pipes: packets, sizes, several readers and writers; FIFOs in every mode",
-        Yes("checkpoint/tests/roundtrip/pipes.rs", "fifos_in_every_mode"),
+        Yes("checkpoint/tests/roundtrip/files/pipes.rs", "fifos_in_every_mode"),
         Same,
         "migckpt: a FIFO to a process outside is refused; with migrate FIFOs, and pipes to other processes, stay at home",
     ),
@@ -103,7 +103,7 @@ pub const FEATURES: &[Feature] = &[
     (
         "leases",
         Yes(OPEN_FILES, "locks_and_leases"),
-        Yes("tests/tests/labs/leases.rs", "a_read_lease_lasts_through_moves_and_holds_writers_up"),
+        Yes("tests/tests/labs/io/leases.rs", "a_read_lease_lasts_through_moves_and_holds_writers_up"),
         "migrate: refused with a write lease, or with `-A`",
     ),
     (

@@ -22,7 +22,7 @@ pub const FEATURES: &[Feature] = &[
     (
         "epoll: a target closed under its number",
         Yes(WATCHING, "an_epoll_of_two_processes"),
-        Yes("tests/tests/labs/epolls.rs", "targets_that_were_closed_under_their_numbers_go_along"),
+        Yes("tests/tests/labs/io/epolls.rs", "targets_that_were_closed_under_their_numbers_go_along"),
         "a process of the job must still have the file",
     ),
     (
@@ -58,7 +58,7 @@ pub const FEATURES: &[Feature] = &[
     (
         "POSIX message queues",
         Refused("checkpoint/src/image/files.rs", "a POSIX message queue"),
-        Yes("tests/tests/labs/queues.rs", "posix_queues_answer_as_at_home"),
+        Yes("tests/tests/labs/io/queues.rs", "posix_queues_answer_as_at_home"),
         "migrate: they stay at home, and are used from away",
     ),
 ];

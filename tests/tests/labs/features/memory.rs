@@ -40,13 +40,13 @@ pub const FEATURES: &[Feature] = &[
     (
         "shared file mappings that others can write, and writable ones that others have open",
         Yes(OBJECTS, "files_mapped_shared"),
-        Refused("checkpoint/src/inspect/mapped_files.rs", "a file mapped"),
+        Refused("checkpoint/src/inspect/memory/mapped_files.rs", "a file mapped"),
         "a process that opens the file later [pauses the job or brings it home](internals/mapped-files.md)",
     ),
     (
         "POSIX semaphores (sem_open) that others have too",
         Instead("treated like any other mapped file"),
-        Yes("tests/tests/labs/semaphores.rs", "each_function_and_instruction_acts_as_at_home"),
+        Yes("tests/tests/labs/memory/semaphores.rs", "each_function_and_instruction_acts_as_at_home"),
         "migrate: they stay at home; not with `-A`",
     ),
     (
@@ -58,7 +58,7 @@ pub const FEATURES: &[Feature] = &[
     (
         "System V shared memory",
         Yes(OBJECTS, "system_v_segments"),
-        Yes("tests/tests/labs/segments.rs", "private_segments_go_with_their_family"),
+        Yes("tests/tests/labs/memory/segments.rs", "private_segments_go_with_their_family"),
         "migckpt: a segment that is there still keeps what its other users wrote. migrate: refused if it has a key, or users outside of the tree",
     ),
     (

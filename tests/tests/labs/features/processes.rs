@@ -1,8 +1,8 @@
 //! Rows of the feature table about processes.
 
 use super::{
-    Feature, GUEST_VIEW, Instead, JOBS, LEADERS, MOVED_TREES, OPEN_FILES, ORDINARY_USER, Refused, SHARES,
-    TREE, TREES, TREES_EDGES, VICTIMS, Yes,
+    Feature, GUEST_VIEW, Instead, JOBS, LEADERS, MOVED_TREES, OPEN_FILES, ORDINARY_USER, PROGRAMS, Refused,
+    SHARES, TREE, TREES, TREES_EDGES, VICTIMS, Yes,
 };
 
 pub const FEATURES: &[Feature] = &[
@@ -58,9 +58,9 @@ pub const FEATURES: &[Feature] = &[
     ),
     (
         "stops of children that their parent has heard of, or not yet",
-        Yes("checkpoint/tests/roundtrip/reports.rs", "stops_that_are_told_and_untold"),
+        Yes("checkpoint/tests/roundtrip/trees/reports.rs", "stops_that_are_told_and_untold"),
         Yes(
-            "tests/tests/labs/ways_home.rs",
+            "tests/tests/labs/processes/ways_home.rs",
             "a_parent_hears_of_each_stop_and_end_of_its_children_once_wherever_it_goes",
         ),
         "",
@@ -80,7 +80,7 @@ pub const FEATURES: &[Feature] = &[
     (
         "shells with pipelines and jobs, make -j4",
         Yes(TREES, "make_with_four_jobs"),
-        Yes(MOVED_TREES, "make_with_four_jobs"),
+        Yes(PROGRAMS, "make"),
         "",
     ),
 ];

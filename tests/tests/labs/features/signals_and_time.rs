@@ -33,7 +33,7 @@ pub const FEATURES: &[Feature] = &[
     (
         "CLOCK_MONOTONIC and CLOCK_BOOTTIME, after any time and on other machines",
         Yes(CLOCKS, "clocks_go_on_after_a_reboot"),
-        Yes("migd/tests/guest_house.rs", "a_process_lives_in_its_house_as_at_home"),
+        Yes("migd/tests/guest_sandbox.rs", "a_process_lives_in_its_sandbox_as_at_home"),
         "by a time namespace; without CAP_SYS_ADMIN migckpt says by how much they jump, and lets none go back",
     ),
     (
@@ -57,8 +57,14 @@ pub const FEATURES: &[Feature] = &[
     ),
     (
         "POSIX timers on the CPU time of another process",
-        Refused("checkpoint/src/inspect/timers.rs", "a timer of it counts the CPU time of process"),
-        Refused("checkpoint/src/inspect/timers.rs", "a timer of it counts the CPU time of process"),
+        Refused(
+            "checkpoint/src/inspect/descriptors/timers.rs",
+            "a timer of it counts the CPU time of process",
+        ),
+        Refused(
+            "checkpoint/src/inspect/descriptors/timers.rs",
+            "a timer of it counts the CPU time of process",
+        ),
         "carried with that process",
     ),
     (

@@ -15,19 +15,19 @@ pub const FEATURES: &[Feature] = &[
     (
         "other Unix sockets between processes of the image, with what is in their queues",
         Yes(SOCKETS, "pairs_of_a_tree"),
-        Yes("tests/tests/labs/staying.rs", "pools_managers_and_databases_begin_away_and_go_along"),
+        Yes("tests/tests/labs/workloads/staying.rs", "pools_managers_and_databases_begin_away_and_go_along"),
         "migckpt: SO_PEERCRED stays; not a connection that waits to be accepted and has data in it",
     ),
     (
         "Unix sockets: named, abstract, hidden, listening with a backlog, datagrams of senders that are gone",
         Yes(SOCKETS, "names_and_connections"),
-        Yes("tests/tests/labs/unix_sockets.rs", "sockets_with_names_are_made_and_go_along"),
+        Yes("tests/tests/labs/sockets/unix_sockets.rs", "sockets_with_names_are_made_and_go_along"),
         "with migrate a client at home brings the job home",
     ),
     (
         "descriptors and credentials in flight",
         Yes(SOCKETS, "descriptors_in_flight"),
-        Yes("tests/tests/labs/in_flight.rs", "descriptors_in_flight_come_home"),
+        Yes("tests/tests/labs/sockets/in_flight.rs", "descriptors_in_flight_come_home"),
         "migrate: only on the way home",
     ),
     (
@@ -82,7 +82,7 @@ pub const FEATURES: &[Feature] = &[
         "TCP: connections that wait to be accepted, in their order; options",
         Yes(INET, "waiting_and_options"),
         Yes(
-            "tests/tests/labs/backlogs.rs",
+            "tests/tests/labs/sockets/backlogs.rs",
             "a_busy_server_comes_home_with_the_clients_that_it_has_not_accepted",
         ),
         "one that has data in it already, or is closed, goes along only on the way home",

@@ -17,7 +17,10 @@ pub const FEATURES: &[Feature] = &[
     ),
     (
         "a pseudo-terminal of others beside the standard streams",
-        Refused("checkpoint/src/inspect/terminals.rs", "whose other side belongs to another process"),
+        Refused(
+            "checkpoint/src/inspect/descriptors/terminals.rs",
+            "whose other side belongs to another process",
+        ),
         Yes(TERMINAL, "keys_typed_reach_the_job"),
         "serial ports and consoles are opened again by their names, with their modes",
     ),
@@ -53,7 +56,7 @@ pub const FEATURES: &[Feature] = &[
     ),
     (
         "a pseudo-terminal that others have too",
-        Refused("checkpoint/src/inspect/terminals.rs", "which process {pid} ({comm}) has too"),
+        Refused("checkpoint/src/inspect/descriptors/terminals.rs", "which process {pid} ({comm}) has too"),
         Refused(INVENTORY, "the master side of a pseudo-terminal"),
         "",
     ),

@@ -7,6 +7,7 @@ use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::sync::mpsc::{Receiver, channel};
 use systest::lab::{PATIENCE, wait_for};
+use systest::skip;
 
 const FLAGS: [&str; 11] = [
     "--headless",
@@ -43,7 +44,7 @@ pub fn is_installed() -> bool {
     let found =
         Command::new("sh").args(["-c", "command -v chromium"]).output().is_ok_and(|ran| ran.status.success());
     if !found {
-        skips::skip_this("needs the package chromium");
+        skip("needs the package chromium");
     }
     found
 }

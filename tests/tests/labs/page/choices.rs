@@ -158,7 +158,7 @@ fn another_address_than_loopback_shows_nothing_before_a_login_over_tls() {
     let lab = Lab::still(1, &[]);
     let script = r#"cd /srv; openssl req -x509 -newkey rsa:2048 -nodes -subj /CN=node1 -keyout web.key -out web.crt
         printf 'web = "0.0.0.0:7780"\nweb_cert = "/srv/web.crt"\nweb_key = "/srv/web.key"\n'"#;
-    std::fs::write(lab.srv("node1", "../etc/migd.toml"), lab.sh("node1", script).ok()).expect("written");
+    lab.put("../etc/migd.toml", lab.sh("node1", script).ok());
     lab.verb("restart", &["--daemon", "node1"]).ok();
     lab.await_up("node1", 1);
     let chip = start(&lab, "root", "node1", "secret", "sleep 600");

@@ -2,8 +2,9 @@
 
 use api::cluster::{Cluster, Unanswered};
 use api::{MigrationInfo, NodeInfo, ProcessInfo, Request, Response, Snapshot};
+use parking_lot::Mutex;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
-use std::sync::{Arc, Mutex};
 use web::{Backend, Later, Lifetimes, Options, User};
 
 /// Text that would run a script if the page took it for markup.
@@ -102,7 +103,7 @@ impl Backend for MadeUp {
             if request["ask"]["request"] == "why" {
                 return Response::Why(Default::default());
             }
-            self.requests.lock().expect("free").push(request);
+            self.requests.lock().push(request);
             Response::Migrated { reports: Vec::new() }
         })
     }

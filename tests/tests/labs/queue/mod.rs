@@ -47,6 +47,7 @@ situations!(
     mosrun_and_the_queue_have_one_account,
     steps_run_on_all_nodes,
     guests_end_as_others_do,
+    guests_are_held_to_their_cpus,
     jobs_that_wait_for_one_node_hide_no_others,
 );
 

@@ -2,15 +2,21 @@
 
 use super::cluster;
 use std::path::Path;
+use systest::lab::Lab;
 use systest::pty::Terminal;
 
 #[track_caller]
 fn replay(transcript: &str) {
     let lab = cluster(&[]);
+    replay_as(&lab, &lab.user(), transcript);
+}
+
+#[track_caller]
+fn replay_as(lab: &Lab, user: &str, transcript: &str) {
     lab.put("replay.sh", include_str!("../../../programs/queue/shims/replay.sh"));
     lab.put("sum.c", include_str!("../../../programs/queue/shims/sum.c"));
     lab.put("transcript", transcript);
-    let now = lab.sh_as(&lab.user(), "node1", "bash /srv/replay.sh /srv/transcript").ok();
+    let now = lab.sh_as(user, "node1", "bash /srv/replay.sh /srv/transcript").ok();
     for (now, wanted) in now.split("\n$ ").zip(transcript.split("\n$ ")) {
         assert!(now == wanted, "it answers\n{now}\ninstead of\n{wanted}");
     }
@@ -21,6 +27,12 @@ fn replay(transcript: &str) {
 fn slurms_commands_answer_as_slurm_does() {
     require_labs!();
     replay(include_str!("../../../programs/queue/shims/slurm.txt"));
+}
+
+#[test]
+fn slurms_records_and_variables_have_all_fields() {
+    require_labs!();
+    replay_as(&cluster(&[]), "root", include_str!("../../../programs/queue/shims/records.txt"));
 }
 
 #[test]
@@ -38,7 +50,9 @@ fn scripts_run_as_users_save_them() {
 #[test]
 fn steps_carry_streams_signals_and_statuses() {
     require_labs!();
-    replay(include_str!("../../../programs/queue/shims/steps.txt"));
+    // A step of a cancelled job needs a moment to note its end.
+    let lab = cluster(&["queue.kill_wait=30s"]);
+    replay_as(&lab, &lab.user(), include_str!("../../../programs/queue/shims/steps.txt"));
 }
 
 #[test]

@@ -1,13 +1,15 @@
-//! `loadsim queue`: a trace of batch jobs through [`loadsched::queue::decide`], with and without moves.
+//! `loadsim queue`: a trace of batch jobs through [`loadsched::queue::decide`], as the queue has it and as EASY backfill.
 
+mod outcome;
 mod replay;
 mod swf;
 mod workload;
 
-use crate::table::aligned;
 use anyhow::{Result, ensure};
+use command_line::output::aligned;
 use loadsched::Settings;
-use replay::{Outcome, replay};
+use outcome::Outcome;
+use replay::replay;
 use serde::Serialize;
 use std::path::PathBuf;
 
@@ -15,7 +17,7 @@ use std::path::PathBuf;
 #[derive(Debug, Clone, clap::Args)]
 pub struct Options {
     /// The jobs, in the Standard Workload Format. Without it, they are drawn from the model of Lublin and Feitelson.
-    #[arg(long, value_name = "FILE.swf", conflicts_with_all = ["jobs", "load", "widest"])]
+    #[arg(long, value_name = "FILE.swf", conflicts_with_all = ["jobs", "load", "widest", "users"])]
     trace: Option<PathBuf>,
     /// Nodes.
     #[arg(long, default_value_t = 1000)]
@@ -32,6 +34,9 @@ pub struct Options {
     /// CPUs of the widest job that is drawn [default: all].
     #[arg(long, value_name = "CPUS")]
     widest: Option<u32>,
+    /// Users among whom the drawn jobs are dealt, for fair share.
+    #[arg(long, default_value_t = 1)]
+    users: u32,
     /// A job takes free CPUs on any number of nodes, so that there is no fragmentation for moves to undo.
     #[arg(long)]
     scatter: bool,
@@ -40,6 +45,7 @@ pub struct Options {
 /// A batch job.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct Job {
+    user: u32,
     at_ms: u64,
     run_ms: u64,
     /// Its time limit, which is not below `run_ms`.
@@ -58,7 +64,9 @@ pub struct Report {
     jobs: usize,
     /// Jobs of the trace that never ran, or are wider than the cluster.
     skipped: usize,
+    /// EASY backfill, in the order of submission.
     without_moves: Outcome,
+    /// The queue, with fair share and moves.
     with_moves: Outcome,
     /// The mean wait with moves, as a part of that without. Absent: nothing waits without.
     wait_ratio: Option<f64>,
@@ -66,7 +74,7 @@ pub struct Report {
 
 /// Replays the jobs twice. Moves take the time that `settings` give.
 pub fn compare(options: &Options, seed: u64, settings: &Settings) -> Result<Report> {
-    let Options { nodes, cpus, jobs, load, .. } = *options;
+    let Options { nodes, cpus, jobs, load, users, .. } = *options;
     ensure!((1..=100_000).contains(&nodes), "--nodes must be between 1 and 100000");
     ensure!((1..=4096).contains(&cpus), "--cpus must be between 1 and 4096");
     let all = nodes * cpus;
@@ -77,7 +85,8 @@ pub fn compare(options: &Options, seed: u64, settings: &Settings) -> Result<Repo
             ensure!((1..=1_000_000).contains(&jobs), "--jobs must be between 1 and 1000000");
             ensure!((0.01..=2.0).contains(&load), "--load must be between 0.01 and 2");
             ensure!((1..=all).contains(&widest), "--widest must be between 1 and the cluster's {all} CPUs");
-            (workload::draw(jobs, widest, load * f64::from(all), seed), jobs)
+            ensure!((1..=100_000).contains(&users), "--users must be between 1 and 100000");
+            (workload::draw(jobs, widest, load * f64::from(all), users, seed), jobs)
         }
     };
     jobs.retain(|job| job.cpus <= all);
@@ -96,16 +105,19 @@ impl Report {
             vec![
                 name.to_string(),
                 format!("{:.1} s", outcome.mean_wait_secs),
+                format!("{:.0} s", outcome.wide_mean_wait_secs),
+                format!("{:.0} s", outcome.p99_wait_secs),
+                format!("{:.0} s", outcome.longest_wait_secs),
                 format!("{:.2}", outcome.bounded_slowdown),
                 format!("{:.3}", outcome.utilisation),
                 outcome.moves.to_string(),
             ]
         };
-        let head = ["", "mean wait", "bounded slowdown", "utilisation", "moves"].map(String::from).to_vec();
+        let head = ["", "mean wait", "wide jobs", "99 %", "longest", "slowdown", "utilisation", "moves"];
         let table =
-            aligned(&[head, row("EASY backfill", &self.without_moves), row("with moves", &self.with_moves)]);
+            aligned(&head, &[row("EASY backfill", &self.without_moves), row("the queue", &self.with_moves)]);
         let ratio =
-            self.wait_ratio.map(|ratio| format!("mean wait with moves: {ratio:.2} of that without\n"));
+            self.wait_ratio.map(|ratio| format!("the queue's mean wait is {ratio:.2} of EASY backfill's\n"));
         format!("{} jobs, {} skipped\n{table}{}", self.jobs, self.skipped, ratio.unwrap_or_default())
     }
 }

@@ -45,6 +45,7 @@ fn job(line: &str) -> Result<Option<Job>> {
     let (at, run) = (field(2, "the submit time")?, field(4, "the run time")?);
     let widths = [field(5, "the allocated processors")?, field(8, "the requested processors")?];
     let (used_kib, limit) = (field(7, "the used memory")?, field(9, "the requested time")?);
+    let user = field(12, "the user")?.map_or(0, |user| user as u32);
     let (Some(at), Some(run), Some(cpus)) = (at, run, widths.into_iter().flatten().find(|&cpus| cpus >= 1.0))
     else {
         return Ok(None);
@@ -52,21 +53,21 @@ fn job(line: &str) -> Result<Option<Job>> {
     let ms = |secs: f64| (secs * 1000.0) as u64;
     let (cpus, run_ms) = (cpus as u32, ms(run).max(1));
     let used_bytes = used_kib.map_or(BYTES_PER_CPU, |kib| (kib * 1024.0) as u64).saturating_mul(cpus.into());
-    Ok(Some(Job { at_ms: ms(at), run_ms, limit_ms: limit.map_or(0, ms).max(run_ms), cpus, used_bytes }))
+    Ok(Some(Job { user, at_ms: ms(at), run_ms, limit_ms: limit.map_or(0, ms).max(run_ms), cpus, used_bytes }))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    const REST: &str = "-1 1 1 1 -1 1 -1 -1 -1";
+    const REST: &str = "-1 1 7 1 -1 1 -1 -1 -1";
 
     #[test]
     fn comments_unknown_fields_and_windows_files_are_read() {
         let text = format!(
             "\u{feff}; Version: 2\r\n\r\n1 5 0 10 -1 -1 2 4 -1 {REST}\r\n2 6 0 -1 1 -1 -1 1 9 {REST}\r\n"
         );
-        let job = Job { at_ms: 5000, run_ms: 10_000, limit_ms: 10_000, cpus: 4, used_bytes: 8192 };
+        let job = Job { user: 7, at_ms: 5000, run_ms: 10_000, limit_ms: 10_000, cpus: 4, used_bytes: 8192 };
         assert_eq!(parse(&text, Path::new("a")).expect("a trace"), (vec![job], 2));
     }
 

@@ -1,7 +1,8 @@
 //! Jobs with the widths and lengths of the model of Lublin and Feitelson, by its parameters for jobs of all types.
 //!
 //! The model describes a machine of 128 processors, and is scaled here to the widest job. Unlike in the model, arrivals
-//! are a Poisson process without a daily cycle. It has no time limits: they are 1 to 5 times the length.
+//! are a Poisson process without a daily cycle. It has no time limits: they are 1 to 5 times the length. Nor has it
+//! users: they are drawn apart from the jobs, and the `n`th submits about `1/n` as many as the first.
 
 use super::{BYTES_PER_CPU, Job};
 use rand::rngs::StdRng;
@@ -19,12 +20,13 @@ const LONG: (f64, f64) = (312.0, 0.03);
 const LONGEST_LN: f64 = 12.0;
 
 /// Draws jobs that keep `busy` CPUs busy on average.
-pub fn draw(count: usize, widest: u32, busy: f64, seed: u64) -> Vec<Job> {
+pub fn draw(count: usize, widest: u32, busy: f64, users: u32, seed: u64) -> Vec<Job> {
     let mut dice = StdRng::seed_from_u64(seed);
     let mut jobs: Vec<Job> = (0..count).map(|_| job(&mut dice, widest)).collect();
     let work: f64 = jobs.iter().map(|job| job.run_ms as f64 * f64::from(job.cpus)).sum();
     jobs.iter_mut().for_each(|job| job.at_ms = (dice.random::<f64>() * work / busy) as u64);
     jobs.sort_by_key(|job| job.at_ms);
+    jobs.iter_mut().for_each(|job| job.user = f64::from(users + 1).powf(dice.random()) as u32);
     jobs
 }
 
@@ -40,7 +42,14 @@ fn job(dice: &mut StdRng, widest: u32) -> Job {
     };
     let run_ms = ln_secs.exp() * 1000.0;
     let limit_ms = (run_ms * dice.random_range(1.0..=5.0)) as u64;
-    Job { at_ms: 0, run_ms: run_ms as u64, limit_ms, cpus, used_bytes: u64::from(cpus) * BYTES_PER_CPU }
+    Job {
+        user: 0,
+        at_ms: 0,
+        run_ms: run_ms as u64,
+        limit_ms,
+        cpus,
+        used_bytes: u64::from(cpus) * BYTES_PER_CPU,
+    }
 }
 
 fn width(dice: &mut StdRng, widest: u32) -> u32 {

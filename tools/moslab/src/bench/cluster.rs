@@ -1,12 +1,12 @@
 //! The lab of a benchmark run, and the requests to its nodes.
 
-use super::super::binaries::own_program;
-use super::super::control::{self, Order};
-use super::super::daemon;
-use super::super::place::Place;
-use super::super::state::LabState;
 use super::report::Report;
 use super::victim::unix_ns;
+use crate::binaries::own_program;
+use crate::control::{self, Order};
+use crate::daemon;
+use crate::place::Place;
+use crate::state::LabState;
 use anyhow::{Context, Result, bail};
 use api::client::Client;
 use api::{CheckpointInfo, MigrateRequest, Request, Response};
@@ -18,9 +18,6 @@ use std::time::{Duration, Instant};
 
 /// Limit of a move, ms: a longer one has failed.
 const MOVE_PATIENCE_MS: u64 = 300_000;
-
-/// How often a node that has started is looked for, ten times a second.
-const UP_LOOKS: u32 = 600;
 
 /// A lab that is up, with its balancers switched off.
 pub struct Cluster {
@@ -114,7 +111,7 @@ impl Cluster {
         self.place.node_dir(self.name(1)).join("srv").join(name)
     }
 
-    /// The `/proc` of node 1 or 2, which also shows the processes in the houses of guests.
+    /// The `/proc` of node 1 or 2, which also shows the processes in the sandboxes of guests.
     pub fn proc_folder(&self, node: usize) -> PathBuf {
         PathBuf::from(format!("/proc/{}/root/proc", self.inits[node - 1]))
     }
@@ -139,17 +136,10 @@ impl Cluster {
 
     /// Waits until node 1 counts a node as up.
     pub fn await_up(&self, node: usize) -> Result<()> {
-        let mut client = Client::connect(Some(&self.socket(1)))?;
-        for _ in 0..UP_LOOKS {
-            let Response::Snapshot(snapshot) = client.call(&Request::Snapshot)? else {
-                bail!("no list of nodes")
-            };
-            if snapshot.nodes.iter().any(|one| one.name == self.name(node) && one.state == "up") {
-                return Ok(());
-            }
-            std::thread::sleep(Duration::from_millis(100));
-        }
-        bail!("{} does not come up", self.name(node))
+        let is_up = |one: &api::NodeInfo| one.name == self.name(node) && one.state == "up";
+        let look = || daemon::snapshot(self.inits[0]).ok()?.nodes.iter().any(is_up).then_some(());
+        crate::wait::until(Duration::from_secs(60), 100, look)
+            .with_context(|| format!("{} does not come up", self.name(node)))
     }
 
     /// Takes a checkpoint of a job of node 1 that has checkpoints.

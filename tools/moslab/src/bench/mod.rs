@@ -2,7 +2,7 @@
 //! same run.
 //!
 //! The benchmark starts two nodes (three for the topics that look at the balancer). Each file of
-//! [`measures`] starts victims ([`subject`]), moves them, and compares. No figure rests on the mover's word alone: the
+//! [`measures`] starts victims ([`subject`]), moves them, and compares. No figure rests on the mover's report alone: the
 //! freeze is measured by the victim's own clock ([`record`]), the total by the client that asks for the move
 //! ([`cluster`]), and CPU time and memory by the kernel ([`observe`]). A victim that finds its memory changed at its
 //! end makes the run fail. The results are medians of several runs. A busy machine slows the raw copy as well, so the
@@ -30,15 +30,14 @@ pub use raw::{RawReceive, RawSend, raw_receive, raw_send};
 pub use start::{StartTime, start_time};
 pub use victim::{Victim, victim};
 
-use super::lifecycle::{self, Wishes};
+use super::lifecycle::{self, LabSpec};
 use super::place::Place;
 use super::sweep;
 use anyhow::{Result, bail};
 use clap::ValueEnum;
 use cluster::Cluster;
 use measures::Session;
-use nix::sys::signalfd::SignalFd;
-use plan::{Plan, Topic};
+use plan::{Lab, Plan, Topic};
 use results::{Missing, Results};
 use std::cell::RefCell;
 use std::time::Duration;
@@ -74,7 +73,7 @@ pub struct BenchArgs {
     #[arg(long, value_name = "RATE")]
     network: Option<String>,
     /// Time that the links add to a round trip between two nodes: 0.2ms in a local network
-    #[arg(long, value_name = "TIME", value_parser = super::delay::round_trip)]
+    #[arg(long, value_name = "TIME", value_parser = super::net::delay::round_trip)]
     round_trip: Option<Duration>,
     /// Give each node CPUs of its own, as `moslab up` does with this option; the machine needs one for each node
     #[arg(long)]
@@ -93,29 +92,24 @@ pub fn main(arguments: &BenchArgs) -> Result<u8> {
     let plan = Plan::new(arguments.short, arguments.repeat, arguments.sizes.clone(), arguments.rates.clone());
     let link_mbit_per_s = arguments.network.as_deref().and_then(plan::mbit_per_s);
     let plan = Plan { package: arguments.package.clone(), link_mbit_per_s, ..plan };
-    let topics: Vec<Topic> = Topic::value_variants()
-        .iter()
-        .copied()
-        .filter(|topic| arguments.only.is_empty() || arguments.only.contains(topic))
-        .collect();
-    let (queue, topics): (Vec<Topic>, Vec<Topic>) =
-        topics.into_iter().partition(|topic| *topic == Topic::Queue);
-    let (slow, fast): (Vec<Topic>, Vec<Topic>) = topics.into_iter().partition(|topic| topic.on_slow_link());
-    let (more, fast): (Vec<Topic>, Vec<Topic>) = fast.into_iter().partition(|topic| topic.nodes() > 2);
-    let (limited, more): (Vec<Topic>, Vec<Topic>) =
-        more.into_iter().partition(|topic| topic.has_share_of_cpus());
+    let mut topics = Topic::value_variants().to_vec();
+    topics.retain(|topic| arguments.only.is_empty() || arguments.only.contains(topic));
+    topics.sort_by_key(|topic| topic.lab());
     let mut results = Results { short: plan.short, repeat: plan.repeat, ..Results::default() };
-    let mut labs = Labs {
-        place: &place,
-        round_trip: arguments.round_trip,
-        own_cpus: arguments.own_cpus,
-        signals: Some(lifecycle::catch_ending_signals()?),
-    };
-    labs.run(&plan, &fast, arguments.network.as_deref(), &mut results)?;
-    labs.run(&plan, &slow, Some(&arguments.bandwidth), &mut results)?;
-    labs.run(&plan, &more, arguments.network.as_deref(), &mut results)?;
-    labs.run(&plan, &limited, arguments.network.as_deref(), &mut results)?;
-    labs.run(&plan, &queue, arguments.network.as_deref(), &mut results)?;
+    // Once the first lab is up, a thread waits for these.
+    let mut signals = Some(lifecycle::catch_ending_signals()?);
+    for topics in topics.chunk_by(|one, next| one.lab() == next.lab()) {
+        let lab = lifecycle::up(&place, &spec(topics[0].lab(), arguments), signals.as_ref())?;
+        if let Some(signals) = signals.take() {
+            lifecycle::end_when_asked(&place, signals);
+        }
+        let measured = measure(&place, &plan, topics, &mut results);
+        lab.end(&place)?;
+        measured?;
+        if sweep::anything_left(&place) {
+            bail!("the lab has left something behind");
+        }
+    }
     if arguments.json {
         println!("{}", serde_json::to_string_pretty(&results)?);
     } else if arguments.markdown {
@@ -128,48 +122,20 @@ pub fn main(arguments: &BenchArgs) -> Result<u8> {
     Ok(u8::from(!results.failed.is_empty()))
 }
 
-/// The labs of a benchmark, one after the other at the same place.
-struct Labs<'a> {
-    place: &'a Place,
-    round_trip: Option<Duration>,
-    own_cpus: bool,
-    /// The signals that end the program, until a thread waits for them.
-    signals: Option<SignalFd>,
-}
-
-impl Labs<'_> {
-    /// Starts a lab whose links have this rate, measures in it, and ends it.
-    fn run(
-        &mut self,
-        plan: &Plan,
-        topics: &[Topic],
-        bandwidth: Option<&str>,
-        results: &mut Results,
-    ) -> Result<()> {
-        if topics.is_empty() {
-            return Ok(());
-        }
-        let has_share = topics[0].has_share_of_cpus() && !self.own_cpus;
-        let wishes = Wishes {
-            nodes: topics.iter().map(|topic| topic.nodes()).max().unwrap_or(2),
-            cpus_per_node: vec![if has_share { plan::cpus_of_a_node() } else { 0.0 }],
-            own_cpus: self.own_cpus,
-            bandwidth: bandwidth.map(str::to_string),
-            round_trip: self.round_trip,
-            shared: Vec::from_iter(topics.contains(&Topic::Queue).then(|| queues::SHARED.into())),
-            ..Wishes::default()
-        };
-        let lab = lifecycle::up(self.place, &wishes, self.signals.as_ref())?;
-        if let Some(signals) = self.signals.take() {
-            lifecycle::end_when_asked(self.place, signals);
-        }
-        let measured = measure(self.place, plan, topics, results);
-        lab.end(self.place)?;
-        measured?;
-        if sweep::anything_left(self.place) {
-            bail!("the lab has left something behind");
-        }
-        Ok(())
+fn spec(lab: Lab, arguments: &BenchArgs) -> LabSpec {
+    let has_share = lab == Lab::ThreeWithShares && !arguments.own_cpus;
+    LabSpec {
+        nodes: if matches!(lab, Lab::Three | Lab::ThreeWithShares) { 3 } else { 2 },
+        cpus_per_node: vec![if has_share { plan::cpus_of_a_node() } else { 0.0 }],
+        own_cpus: arguments.own_cpus,
+        bandwidth: if lab == Lab::SlowLink {
+            Some(arguments.bandwidth.clone())
+        } else {
+            arguments.network.clone()
+        },
+        round_trip: arguments.round_trip,
+        shared: Vec::from_iter((lab == Lab::Queue).then(|| queues::SHARED.into())),
+        ..LabSpec::default()
     }
 }
 

@@ -86,7 +86,7 @@ fn after_ns(asked: &Asked) -> u64 {
 /// Starts a victim, moves it to node 2, and ends it there.
 pub fn out(cluster: &Cluster, spec: &Spec, look: Look) -> Result<Moved> {
     let (subject, twin) = if look.twin {
-        let [subject, twin] = Subject::start_with_twin(cluster, spec, &spec.at_most(TWIN_MIB))?;
+        let [subject, twin] = Subject::start_with_twin(cluster, spec, "", &spec.at_most(TWIN_MIB))?;
         (subject, Some(twin))
     } else {
         (Subject::start(cluster, spec)?, None)
@@ -118,9 +118,7 @@ pub struct Run {
 impl Run {
     /// The mean of a figure of the moves ÷ the mean of a figure of the raw copies.
     pub fn ratio(&self, of_move: impl Fn(&Moved) -> f64, of_raw: impl Fn(&RawCopy) -> f64) -> Option<f64> {
-        let moves: Vec<f64> = self.moves.iter().map(of_move).collect();
-        let raw: Vec<f64> = self.raw.iter().map(of_raw).collect();
-        stats::ratio(stats::mean(&moves)?, stats::mean(&raw)?)
+        stats::ratio(stats::mean(self.moves.iter().map(of_move))?, stats::mean(self.raw.iter().map(of_raw))?)
     }
 }
 
@@ -162,17 +160,17 @@ impl Runs {
 
     /// The median of a figure of all moves.
     pub fn median(&self, figure: impl Fn(&Moved) -> f64) -> Option<f64> {
-        stats::median(&self.moves().map(figure).collect::<Vec<_>>())
+        stats::median(self.moves().map(figure))
     }
 
     /// The median of a figure that some reports may lack.
     pub fn median_reported(&self, name: &str) -> Option<f64> {
-        stats::median(&self.moves().filter_map(|moved| moved.report().get(name)).collect::<Vec<_>>())
+        stats::median(self.moves().filter_map(|moved| moved.report().get(name)))
     }
 
     /// The median of a figure of all raw copies.
     pub fn raw_median(&self, figure: impl Fn(&RawCopy) -> f64) -> Option<f64> {
-        stats::median(&self.0.iter().flat_map(|run| &run.raw).map(figure).collect::<Vec<_>>())
+        stats::median(self.0.iter().flat_map(|run| &run.raw).map(figure))
     }
 
     /// The ratio of each run.

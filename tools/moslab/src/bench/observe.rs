@@ -9,6 +9,7 @@
 
 use super::cluster::Cluster;
 use anyhow::{Context, Result, bail};
+use linux::proc::status::{Stat, Status};
 use std::collections::HashMap;
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -126,7 +127,7 @@ fn processes(folder: &Path) -> Vec<(i32, PathBuf)> {
 
 #[derive(Debug, PartialEq, Eq)]
 struct Process {
-    /// The process is in a guest house and is not its PID 1: it is the guest, or has the same memory.
+    /// The process is in a guest sandbox and is not its PID 1: it is the guest, or has the same memory.
     is_guest: bool,
     own_bytes: u64,
     ticks: u64,
@@ -141,18 +142,15 @@ impl Process {
     }
 
     fn parse(status: &str, stat: &str) -> Option<Process> {
-        let field = |name: &str| status.lines().find_map(|line| line.strip_prefix(name));
-        let kib = |name| field(name).and_then(|text| text.trim().strip_suffix(" kB")?.parse::<u64>().ok());
-        // The name (field 2) may contain anything, so the fields are counted from its end, where field 3 follows.
-        let fields: Vec<&str> = stat.rsplit_once(')')?.1.split_ascii_whitespace().collect();
-        let number = |field: usize| fields.get(field - 3)?.parse::<u64>().ok();
+        let (status, stat) = (Status::parse(status.as_bytes()), Stat::parse(stat));
+        let kib = |name| status.line(name)?.trim().strip_suffix(" kB")?.parse::<u64>().ok();
         // The PIDs, from the node's PID namespace inwards.
-        let numbers: Vec<&str> = field("NSpid:")?.split_ascii_whitespace().collect();
+        let numbers = status.numbers("NSpid");
         Some(Process {
-            is_guest: numbers.len() > 1 && numbers.last() != Some(&"1"),
-            own_bytes: (kib("RssAnon:").unwrap_or(0) + kib("RssShmem:").unwrap_or(0)) << 10,
-            ticks: number(14)? + number(15)?,
-            started: number(22)?,
+            is_guest: numbers.len() > 1 && numbers.last() != Some(&1),
+            own_bytes: (kib("RssAnon").unwrap_or(0) + kib("RssShmem").unwrap_or(0)) << 10,
+            ticks: stat.number(14)? + stat.number(15)?,
+            started: stat.number(22)?,
         })
     }
 }

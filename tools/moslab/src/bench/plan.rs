@@ -63,24 +63,27 @@ impl Topic {
         self.to_possible_value().map_or_else(String::new, |value| value.get_name().to_string())
     }
 
-    /// Number of nodes that the topic needs.
-    pub fn nodes(self) -> u32 {
-        if matches!(self, Topic::Balancer | Topic::Shares | Topic::Make | Topic::Spread | Topic::Faults) {
-            3
-        } else {
-            2
+    /// The lab in which the topic is measured.
+    pub fn lab(self) -> Lab {
+        match self {
+            Topic::Link => Lab::SlowLink,
+            Topic::Balancer | Topic::Faults => Lab::Three,
+            Topic::Shares | Topic::Make | Topic::Spread => Lab::ThreeWithShares,
+            Topic::Queue => Lab::Queue,
+            _ => Lab::Two,
         }
     }
+}
 
-    /// Whether each node of the topic's lab has a share of the CPUs for itself.
-    pub fn has_share_of_cpus(self) -> bool {
-        matches!(self, Topic::Shares | Topic::Make | Topic::Spread)
-    }
-
-    /// Whether the topic is measured in the lab with slow links.
-    pub fn on_slow_link(self) -> bool {
-        self == Topic::Link
-    }
+/// The labs of a benchmark, in the order in which they run.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Lab {
+    Two,
+    SlowLink,
+    Three,
+    /// Each node has a share of the CPUs for itself.
+    ThreeWithShares,
+    Queue,
 }
 
 /// Sizes, rates and repetitions of a run.

@@ -49,7 +49,7 @@ pub struct Ours<'a> {
 impl<'a> Ours<'a> {
     /// Starts the queue, and runs a first job.
     pub fn start(cluster: &'a Cluster) -> Result<Ours<'a>> {
-        std::fs::write(cluster.file("queue.sh"), include_str!("queue.sh"))?;
+        std::fs::write(cluster.file("queue.sh"), include_str!("programs/queue.sh"))?;
         let timer = Timer { cluster, prelude: "PATH=/srv/shims:$PATH".into() };
         let drain = format!("mosctl drain {}", cluster.name(2));
         for line in [&drain, "mosq shims /srv/shims", "mosq submit --wait -o /dev/null true"] {
@@ -140,7 +140,7 @@ impl<'a> Slurm<'a> {
     /// Starts it with so many CPUs. Its state is on the same disk as ours.
     pub fn start(cluster: &'a Cluster, cpus: u32) -> Result<Slurm<'a>> {
         std::fs::create_dir(cluster.file("slurm"))?;
-        std::fs::write(cluster.file("slurm/slurm.sh"), include_str!("slurm.sh"))?;
+        std::fs::write(cluster.file("slurm/slurm.sh"), include_str!("programs/slurm.sh"))?;
         let prelude = "export SLURM_CONF=/srv/slurm/slurm.conf PATH=/usr/bin:$PATH".to_string();
         let mut command = cluster.exec(1);
         command.args(["sh", "-c", &format!("{prelude}; cd /srv/slurm && exec bash slurm.sh {cpus}")]);

@@ -53,6 +53,12 @@ impl Measure {
         Measure { name, what, rows: Vec::new(), goals: Vec::new() }
     }
 
+    /// Adds a row without figures.
+    pub fn row(&mut self, name: impl Into<String>) -> &mut Row {
+        self.rows.push(Row::new(name));
+        self.rows.last_mut().expect("it was just added")
+    }
+
     /// Adds a goal: the value is to be at most `wanted`.
     pub fn want(&mut self, what: impl Into<String>, value: Option<f64>, wanted: f64) {
         let reached = value.map(|value| value <= wanted);
@@ -95,6 +101,12 @@ impl Row {
     pub fn of(spec: &Spec, runs: &Runs) -> Row {
         let report = report::medians(runs.moves().map(|moved| moved.report()));
         Row { subject: Some(spec.clone()), report, ..Row::new(spec.to_string()) }
+    }
+
+    /// Names the kind of victim.
+    pub fn about(&mut self, spec: &Spec) -> &mut Row {
+        self.subject = Some(spec.clone());
+        self
     }
 
     /// Adds a figure, unless it is absent.

@@ -29,7 +29,6 @@ pub fn start_time(arguments: &StartTime) -> Result<u8> {
             times.push(started.elapsed().as_secs_f64() * 1e3);
         }
     }
-    times.sort_by(f64::total_cmp);
-    println!("{}", times[times.len() / 2]);
+    println!("{}", super::stats::median(times).context("no time")?);
     Ok(0)
 }

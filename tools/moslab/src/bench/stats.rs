@@ -1,8 +1,11 @@
 //! Medians and ratios.
 
+use std::borrow::Borrow;
+
 /// The median: the middle value, or the mean of the two in the middle; `None` without values.
-pub fn median(values: &[f64]) -> Option<f64> {
-    let mut sorted: Vec<f64> = values.iter().copied().filter(|value| value.is_finite()).collect();
+pub fn median(values: impl IntoIterator<Item: Borrow<f64>>) -> Option<f64> {
+    let mut sorted: Vec<f64> =
+        values.into_iter().map(|value| *value.borrow()).filter(|value| value.is_finite()).collect();
     sorted.sort_by(f64::total_cmp);
     let half = sorted.len() / 2;
     match sorted.len() {
@@ -13,8 +16,8 @@ pub fn median(values: &[f64]) -> Option<f64> {
 }
 
 /// The largest value; `None` without values.
-pub fn worst(values: &[f64]) -> Option<f64> {
-    values.iter().copied().filter(|value| value.is_finite()).max_by(f64::total_cmp)
+pub fn worst(values: impl IntoIterator<Item: Borrow<f64>>) -> Option<f64> {
+    values.into_iter().map(|value| *value.borrow()).filter(|value| value.is_finite()).max_by(f64::total_cmp)
 }
 
 /// `value` ÷ `by`; `None` if there is nothing to divide by.
@@ -24,8 +27,10 @@ pub fn ratio(value: f64, by: f64) -> Option<f64> {
 }
 
 /// The mean; `None` without values.
-pub fn mean(values: &[f64]) -> Option<f64> {
-    ratio(values.iter().sum(), values.len() as f64)
+pub fn mean(values: impl IntoIterator<Item: Borrow<f64>>) -> Option<f64> {
+    let (sum, count) =
+        values.into_iter().fold((0.0, 0.0), |(sum, count), value| (sum + *value.borrow(), count + 1.0));
+    ratio(sum, count)
 }
 
 /// Growth of a time with memory, ms a GiB, between the smallest and the largest size. The points are `(MiB, ms)`.
@@ -41,10 +46,10 @@ mod tests {
 
     #[test]
     fn medians() {
-        assert_eq!(median(&[]), None);
-        assert_eq!(median(&[9.0, 1.0, 5.0]), Some(5.0));
-        assert_eq!(median(&[9.0, 1.0, 5.0, 7.0, f64::NAN]), Some(6.0));
-        assert_eq!(worst(&[1.0, 3.0, 2.0]), Some(3.0));
+        assert_eq!(median([0.0; 0]), None);
+        assert_eq!(median([9.0, 1.0, 5.0]), Some(5.0));
+        assert_eq!(median([9.0, 1.0, 5.0, 7.0, f64::NAN]), Some(6.0));
+        assert_eq!(worst([1.0, 3.0, 2.0]), Some(3.0));
     }
 
     #[test]
@@ -52,8 +57,8 @@ mod tests {
         assert_eq!(ratio(6.0, 3.0), Some(2.0));
         assert_eq!(ratio(6.0, 0.0), None);
         assert_eq!(ratio(0.0, 0.0), None);
-        assert_eq!(mean(&[1.0, 3.0]), Some(2.0));
-        assert_eq!(mean(&[]), None);
+        assert_eq!(mean([1.0, 3.0]), Some(2.0));
+        assert_eq!(mean([0.0; 0]), None);
     }
 
     #[test]

@@ -3,6 +3,7 @@
 use super::cluster::Cluster;
 use super::memory::{Kind, PAGE};
 use super::record::Record;
+use crate::wait;
 use anyhow::{Context, Result, bail};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
@@ -10,19 +11,18 @@ use serde::Serialize;
 use std::fs;
 use std::path::PathBuf;
 use std::process::{Child, ExitStatus};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 /// Time that a victim may take to fill its memory, to change some of it, or to check all of it.
 const PATIENCE: Duration = Duration::from_secs(120);
-const POLL: Duration = Duration::from_millis(10);
 /// Interval at which a quiet victim wakes up, µs.
 const QUIET_TICK_US: u64 = 10_000;
 /// Interval at which a victim reads its clock, µs.
 const TICK_US: u64 = 200;
 /// Closes the descriptors that the benchmark's caller has left open: a pipe to a stranger cannot be in a checkpoint.
 const CLOSE_OTHERS: &str = r#"for fd in $(ls /proc/$$/fd); do [ $fd -gt 2 ] && eval "exec $fd>&-"; done"#;
-const PYTHON: &str = concat!(include_str!("victim.py"), include_str!("heap.py"));
-const SQLITE: &str = concat!(include_str!("victim.py"), include_str!("database.py"));
+const PYTHON: &str = concat!(include_str!("programs/victim.py"), include_str!("programs/heap.py"));
+const SQLITE: &str = concat!(include_str!("programs/victim.py"), include_str!("programs/database.py"));
 
 /// The program that runs as a victim.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -136,7 +136,6 @@ pub struct Subject<'a> {
     pub job: String,
     /// PID of the victim in node 1.
     pub pid: i32,
-    ended: bool,
 }
 
 impl<'a> Subject<'a> {
@@ -145,13 +144,8 @@ impl<'a> Subject<'a> {
         Subject::begin(cluster, spec, Some(""))?.when_ready(spec)
     }
 
-    /// Starts a victim as a job, and a twin that no daemon knows. Returns when both are ready.
-    pub fn start_with_twin(cluster: &'a Cluster, spec: &Spec, twin: &Spec) -> Result<[Subject<'a>; 2]> {
-        Subject::start_with_options(cluster, spec, "", twin)
-    }
-
-    /// Like [`Subject::start_with_twin`], with these options of `mosrun`.
-    pub fn start_with_options(
+    /// Starts a victim as a job with these options of `mosrun`, and a twin that no daemon knows. Returns when both are ready.
+    pub fn start_with_twin(
         cluster: &'a Cluster,
         spec: &Spec,
         options: &str,
@@ -174,7 +168,7 @@ impl<'a> Subject<'a> {
         let start = options.map_or_else(String::new, |options| format!("mosrun -J {job} {options} "));
         let command = format!("exec {start}{} >> /srv/{job}.out", spec.command(seed));
         let child = cluster.exec(1).args(["bash", "-c", &format!("{CLOSE_OTHERS}; {command}")]).spawn()?;
-        Ok(Subject { cluster, child, output, job, pid: 0, ended: false })
+        Ok(Subject { cluster, child, output, job, pid: 0 })
     }
 
     fn when_ready(mut self, spec: &Spec) -> Result<Subject<'a>> {
@@ -192,20 +186,13 @@ impl<'a> Subject<'a> {
     }
 
     fn await_word(&mut self, word: &str) -> Result<String> {
-        let until = Instant::now() + PATIENCE;
-        loop {
-            if let Some(rest) = self.word(word)? {
-                return Ok(rest);
-            }
-            if let Some(status) = self.child.try_wait()? {
-                self.ended = true;
-                bail!("the victim ended with {status} and did not say {word:?}");
-            }
-            if Instant::now() > until {
-                bail!("the victim has not said {word:?} within {PATIENCE:?}");
-            }
-            std::thread::sleep(POLL);
-        }
+        let said = wait::until(PATIENCE, 10, || {
+            self.word(word).transpose().or_else(|| {
+                let status = self.child.try_wait().ok()??;
+                Some(Err(anyhow::anyhow!("the victim ended with {status} and did not say {word:?}")))
+            })
+        });
+        said.with_context(|| format!("the victim has not said {word:?} within {PATIENCE:?}"))?
     }
 
     /// Makes the victim change 5 % of its pages, and waits until it has.
@@ -242,23 +229,14 @@ impl<'a> Subject<'a> {
     }
 
     fn await_end(&mut self, patience: Duration) -> Result<ExitStatus> {
-        let until = Instant::now() + patience;
-        loop {
-            if let Some(status) = self.child.try_wait()? {
-                self.ended = true;
-                return Ok(status);
-            }
-            if Instant::now() > until {
-                bail!("the victim has not ended within {patience:?}");
-            }
-            std::thread::sleep(POLL);
-        }
+        let status = wait::until(patience, 10, || self.child.try_wait().transpose());
+        Ok(status.with_context(|| format!("the victim has not ended within {patience:?}"))??)
     }
 }
 
 impl Drop for Subject<'_> {
     fn drop(&mut self) {
-        if !self.ended {
+        if matches!(self.child.try_wait(), Ok(None)) {
             // SIGQUIT is a signal that the victim does not handle. If it still runs after that, the lab's end kills it.
             self.signal(Signal::SIGQUIT);
             let _ = self.await_end(Duration::from_secs(5));

@@ -12,7 +12,7 @@
 use super::memory::{Kind, PAGE, Share};
 use super::record::{Record, Sample};
 use anyhow::{Context, Result};
-use nix::sys::signal::{SigSet, Signal};
+use nix::sys::signal::Signal;
 use nix::sys::signalfd::{SfdFlags, SignalFd};
 use nix::time::{ClockId, clock_gettime};
 use std::io::Write;
@@ -56,7 +56,7 @@ pub struct Victim {
 
 /// Runs until a signal ends the victim.
 pub fn victim(arguments: &Victim) -> Result<u8> {
-    let signals = own_signals()?;
+    let signals = crate::wait::signals(&[Signal::SIGTERM, Signal::SIGUSR1], SfdFlags::SFD_NONBLOCK)?;
     let bytes = usize::try_from(arguments.mib << 20)?;
     let mut memory = vec![0u8; bytes + PAGE];
     let aligned = memory.as_ptr().align_offset(PAGE);
@@ -103,12 +103,6 @@ struct Shared {
     rate: u64,
     filled: Barrier,
     ended: AtomicBool,
-}
-
-fn own_signals() -> Result<SignalFd> {
-    let own: SigSet = [Signal::SIGTERM, Signal::SIGUSR1].into_iter().collect();
-    own.thread_block()?;
-    Ok(SignalFd::with_flags(&own, SfdFlags::SFD_CLOEXEC | SfdFlags::SFD_NONBLOCK)?)
 }
 
 fn say(line: &str) -> Result<()> {

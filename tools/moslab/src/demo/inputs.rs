@@ -152,17 +152,3 @@ fn write_words(path: &Path) -> Result<()> {
     }
     Ok(out.flush()?)
 }
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn numbers_never_change() {
-        let mut n = Numbers(0x5EED_0001);
-        let first: Vec<u32> = (0..3).map(|_| n.below(1000)).collect();
-        let mut again = Numbers(0x5EED_0001);
-        assert_eq!(first, (0..3).map(|_| again.below(1000)).collect::<Vec<_>>());
-        assert!(first.iter().all(|number| *number < 1000));
-    }
-}

@@ -11,11 +11,11 @@ mod report;
 mod watch;
 
 use super::binaries::own_program;
-use super::lifecycle::{self, Wishes};
+use super::lifecycle::{self, LabSpec};
 use super::login;
 use super::place::Place;
 use super::state::LabState;
-use super::sweep;
+use super::{sweep, wait};
 use anyhow::{Context, Result, bail};
 use jobs::{BY_HAND, Line, PINNED, TRAVELLER};
 use report::Report;
@@ -29,35 +29,8 @@ use watch::{Seen, Watch};
 const NODES: u32 = 3;
 /// The jobs' folder inside node 1. Each node has a `/srv` of its own.
 const FOLDER: &str = "/srv/demo";
-/// The limits on a quiet machine: until the daemon has the jobs, until the balancer has used both other nodes, and
-/// until all jobs have ended. On a busy one, the limits follow the time that the same commands took before
-/// ([`Limits::after`]).
-const QUIET: Limits = Limits {
-    start: Duration::from_secs(10),
-    spread: Duration::from_secs(60),
-    jobs: Duration::from_secs(240),
-};
 /// Limit of attempts to move the job by hand, as the balancer may be faster each time.
 const TRIES_BY_HAND: u32 = 5;
-
-/// Limits of the time that the parts of the demo take.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-struct Limits {
-    start: Duration,
-    spread: Duration,
-    jobs: Duration,
-}
-
-impl Limits {
-    /// The limits that follow from the time that the same commands have just taken on this machine without migration.
-    fn after(plain: Duration) -> Limits {
-        Limits {
-            start: QUIET.start.max(plain / 4),
-            spread: QUIET.spread.max(plain * 2),
-            jobs: QUIET.jobs.max(plain * 8),
-        }
-    }
-}
 
 /// Options of `moslab demo`.
 #[derive(Debug, clap::Args)]
@@ -77,8 +50,8 @@ pub fn main(arguments: &DemoArgs) -> Result<u8> {
     let signals = lifecycle::catch_ending_signals()?;
     let story = Story { started: Instant::now() };
     story.tell(&format!("bringing up {NODES} nodes, each with its own address, files and daemon"));
-    let wishes = Wishes { nodes: NODES, bandwidth: None, ..Wishes::default() };
-    let lab = lifecycle::up(&place, &wishes, Some(&signals))?;
+    let spec = LabSpec { nodes: NODES, ..LabSpec::default() };
+    let lab = lifecycle::up(&place, &spec, Some(&signals))?;
     for note in &lab.notes {
         story.tell(&format!("note: {note}"));
     }
@@ -154,21 +127,22 @@ impl Demo {
         let (uid, gid) = login::ids(&self.place.node_dir(&self.nodes[0]), &self.user)?;
         inputs::write(&self.dir, uid, gid)?;
         fs::write(self.dir.join(inputs::MAY_END), "")?;
-        let limits = Limits::after(self.run_plainly(lines)?);
+        // On a busy machine, the limits below grow with the time that the commands take without migration.
+        let plain = self.run_plainly(lines)?;
         fs::remove_file(self.dir.join(inputs::MAY_END))?;
         let watch = Watch::start(self.init);
         self.story.tell("starting the jobs with mosrun");
         let running =
             lines.iter().map(|line| self.spawn(&line.moved(), false)).collect::<Result<Vec<Child>>>()?;
-        let deadline = Instant::now() + limits.jobs;
-        self.await_seen(&watch, lines, limits.start);
-        self.await_spread(&watch, limits.spread);
+        let deadline = Instant::now() + Duration::from_secs(240).max(plain * 8);
+        self.await_seen(&watch, lines, Duration::from_secs(10).max(plain / 4));
+        self.await_spread(&watch, Duration::from_secs(60).max(plain * 2));
         self.move_by_hand(&watch);
         let pinned_on = self.pin();
         self.travel(&watch);
         fs::write(self.dir.join(inputs::MAY_END), "")?;
         let ended = self.await_ends(&watch, lines, running, deadline);
-        let seen = watch.look_now(self.init);
+        let seen = watch.look_now();
         let (jobs, failures) = report::rows(&seen, lines, &ended, &self.dir);
         self.failures.extend(failures);
         self.failures.extend(report::promises(&seen, &self.nodes, &pinned_on));
@@ -250,19 +224,12 @@ impl Demo {
     }
 
     fn await_seen(&mut self, watch: &Watch, lines: &[Line], limit: Duration) {
-        let until = Instant::now() + limit;
         let jobs: Vec<&str> = lines.iter().flat_map(|line| line.jobs.iter().copied()).collect();
-        loop {
-            let seen = watch.seen();
-            let missing: Vec<&str> = jobs.iter().copied().filter(|job| seen.job(job).is_none()).collect();
-            if missing.is_empty() {
-                return self.story.tell(&format!("node 1's daemon has all {} jobs", jobs.len()));
-            }
-            if Instant::now() > until {
-                return self.story.tell(&format!("not seen by node 1's daemon: {}", missing.join(", ")));
-            }
-            std::thread::sleep(Duration::from_millis(50));
-        }
+        let missing = |seen: Seen| Vec::from_iter(jobs.iter().copied().filter(|job| seen.job(job).is_none()));
+        self.story.tell(&match wait::until(limit, 50, || missing(watch.seen()).is_empty().then_some(())) {
+            Some(()) => format!("node 1's daemon has all {} jobs", jobs.len()),
+            None => format!("not seen by node 1's daemon: {}", missing(watch.seen()).join(", ")),
+        });
     }
 
     fn await_spread(&mut self, watch: &Watch, limit: Duration) {
@@ -296,14 +263,14 @@ impl Demo {
     /// very node, so that nothing is left to do. Then the job moves to another node.
     fn move_by_hand(&mut self, watch: &Watch) {
         for _ in 0..TRIES_BY_HAND {
-            let seen = watch.look_now(self.init);
+            let seen = watch.look_now();
             let here = seen.job(BY_HAND).map(|process| process.node.clone()).unwrap_or_default();
             let target = self.nodes.iter().skip(1).find(|node| **node != here).cloned();
             let Some(target) = target else { return };
             if !self.must(&format!("migrate job:{BY_HAND} {target}")) {
                 return;
             }
-            if watch.look_now(self.init).moved_by_hand(BY_HAND) {
+            if watch.look_now().moved_by_hand(BY_HAND) {
                 return;
             }
         }
@@ -318,7 +285,7 @@ impl Demo {
     fn travel(&mut self, watch: &Watch) {
         let stops: Vec<String> = self.nodes.iter().skip(1).chain(self.nodes.first()).cloned().collect();
         for stop in stops {
-            let seen = watch.look_now(self.init);
+            let seen = watch.look_now();
             // The balancer may have moved the job there already.
             if seen.job(TRAVELLER).is_some_and(|process| process.node == stop) {
                 self.story.tell(&format!("    {TRAVELLER} is on {stop} already"));
@@ -380,11 +347,7 @@ fn describe(seen: &Seen, jobs: &[&str]) -> String {
 
 /// Waits for a child until the deadline. A child that is late ends with its lab.
 fn wait_until(mut child: Child, deadline: Instant) -> Result<Option<Output>> {
-    while child.try_wait()?.is_none() {
-        if Instant::now() > deadline {
-            return Ok(None);
-        }
-        std::thread::sleep(Duration::from_millis(20));
-    }
-    Ok(Some(child.wait_with_output()?))
+    let ended =
+        wait::until(deadline.saturating_duration_since(Instant::now()), 20, || child.try_wait().transpose());
+    Ok(ended.map(|_| child.wait_with_output()).transpose()?)
 }

@@ -4,8 +4,6 @@ use super::jobs::{BY_HAND, Line, PINNED, TRAVELLER};
 use super::watch::Seen;
 use anyhow::Result;
 use serde::Serialize;
-use std::fs::File;
-use std::io::{BufReader, Read};
 use std::path::Path;
 
 /// The row of one job.
@@ -100,24 +98,8 @@ pub fn promises(seen: &Seen, nodes: &[String], pinned_on: &str) -> Vec<String> {
 
 /// Whether two files have the same bytes, and are not empty.
 fn same(a: &Path, b: &Path) -> Result<bool> {
-    let (a, b) = (File::open(a)?, File::open(b)?);
-    let length = a.metadata()?.len();
-    if length == 0 || length != b.metadata()?.len() {
-        return Ok(false);
-    }
-    let (mut a, mut b) = (BufReader::new(a), BufReader::new(b));
-    let (mut of_a, mut of_b) = (vec![0; 1 << 16], vec![0; 1 << 16]);
-    let mut left = length;
-    while left > 0 {
-        let count = left.min(1 << 16) as usize;
-        a.read_exact(&mut of_a[..count])?;
-        b.read_exact(&mut of_b[..count])?;
-        if of_a[..count] != of_b[..count] {
-            return Ok(false);
-        }
-        left -= count as u64;
-    }
-    Ok(true)
+    let bytes = std::fs::read(a)?;
+    Ok(!bytes.is_empty() && bytes == std::fs::read(b)?)
 }
 
 /// A path as text: `node1 > node2 > node1`.

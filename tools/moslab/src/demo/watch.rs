@@ -2,10 +2,9 @@
 
 use crate::daemon;
 use api::{MigrationInfo, ProcessInfo};
+use parking_lot::Mutex;
 use std::collections::BTreeMap;
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
-use std::thread::JoinHandle;
+use std::sync::Arc;
 use std::time::Duration;
 
 /// Interval between two requests to the daemon.
@@ -60,57 +59,37 @@ impl Seen {
 /// A thread that keeps [`Seen`] up to date until this value is dropped.
 #[derive(Debug)]
 pub struct Watch {
-    seen: Arc<Mutex<Seen>>,
-    stop: Arc<AtomicBool>,
-    thread: Option<JoinHandle<()>>,
+    init: i32,
+    seen: Mutex<Seen>,
 }
 
 impl Watch {
     /// Starts watching the node with this PID 1.
-    pub fn start(init: i32) -> Watch {
-        let seen = Arc::new(Mutex::new(Seen::default()));
-        let stop = Arc::new(AtomicBool::new(false));
-        let (shared, stopped) = (Arc::clone(&seen), Arc::clone(&stop));
-        let thread = std::thread::spawn(move || {
-            while !stopped.load(Ordering::Relaxed) {
-                look(init, &shared);
+    pub fn start(init: i32) -> Arc<Watch> {
+        let watch = Arc::new(Watch { init, seen: Mutex::default() });
+        let weak = Arc::downgrade(&watch);
+        std::thread::spawn(move || {
+            while weak.upgrade().map(|watch| watch.look_now()).is_some() {
                 std::thread::sleep(INTERVAL);
             }
         });
-        Watch { seen, stop, thread: Some(thread) }
+        watch
     }
 
     /// Everything that has been seen so far.
     pub fn seen(&self) -> Seen {
-        self.seen.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.seen.lock().clone()
     }
 
     /// Asks the daemon at once, and returns everything that has been seen.
-    pub fn look_now(&self, init: i32) -> Seen {
-        look(init, &self.seen);
-        self.seen()
-    }
-}
-
-fn look(init: i32, seen: &Mutex<Seen>) {
-    // A daemon that is busy or restarting answers the next time.
-    let Ok(snapshot) = daemon::snapshot(init) else { return };
-    let mut seen = seen.lock().unwrap_or_else(PoisonError::into_inner);
-    for process in snapshot.processes {
-        seen.processes.insert(process.pid, process);
-    }
-    for migration in snapshot.migrations {
-        seen.migrations.insert(migration.id, migration);
-    }
-}
-
-impl Drop for Watch {
-    fn drop(&mut self) {
-        self.stop.store(true, Ordering::Relaxed);
-        if let Some(thread) = self.thread.take() {
-            // The join fails only if the thread has panicked, which it has reported itself.
-            let _ = thread.join();
+    pub fn look_now(&self) -> Seen {
+        // A daemon that is busy or restarting answers the next time.
+        if let Ok(snapshot) = daemon::snapshot(self.init) {
+            let mut seen = self.seen.lock();
+            seen.processes.extend(snapshot.processes.into_iter().map(|process| (process.pid, process)));
+            seen.migrations.extend(snapshot.migrations.into_iter().map(|moved| (moved.id, moved)));
         }
+        self.seen()
     }
 }
 

@@ -62,7 +62,7 @@ pub fn cluster() -> Snapshot {
 }
 
 /// Presses a key without modifiers.
-pub fn press(monitor: &mut Monitor, code: KeyCode) -> Wish {
+pub fn press(monitor: &mut Monitor, code: KeyCode) -> Effect {
     monitor.key(KeyEvent::new(code, KeyModifiers::NONE))
 }
 
@@ -70,9 +70,9 @@ fn types(monitor: &mut Monitor, text: &str) {
     text.chars().for_each(|letter| drop(press(monitor, KeyCode::Char(letter))));
 }
 
-fn asked(wish: Wish) -> serde_json::Value {
-    match wish {
-        Wish::Ask(request, _) => serde_json::to_value(&request).expect("encodes"),
+fn asked(effect: Effect) -> serde_json::Value {
+    match effect {
+        Effect::Ask(request, _) => serde_json::to_value(&request).expect("encodes"),
         other => panic!("{other:?}"),
     }
 }
@@ -83,7 +83,7 @@ fn the_chosen_process_is_moved_pinned_and_explained() {
     press(&mut monitor, KeyCode::Down);
     let home = asked(press(&mut monitor, KeyCode::Char('H')));
     assert_eq!((&home["what"], &home["to"], &home["no_wait"]), (&"43".into(), &"home".into(), &true.into()));
-    assert!(matches!(press(&mut monitor, KeyCode::Char('M')), Wish::Draw));
+    assert!(matches!(press(&mut monitor, KeyCode::Char('M')), Effect::Draw));
     types(&mut monitor, "node2x");
     press(&mut monitor, KeyCode::Backspace);
     assert_eq!(asked(press(&mut monitor, KeyCode::Enter))["to"], "node2");
@@ -115,8 +115,8 @@ fn a_signal_goes_to_the_process_or_its_job_and_only_when_confirmed() {
     assert_eq!((&one["what"], &one["signal"]), (&"42".into(), &15.into()));
     let job = asked(send("Jstop", KeyCode::Enter));
     assert_eq!((&job["what"], &job["signal"]), (&"job:work".into(), &19.into()));
-    assert!(matches!(send("Kkill", KeyCode::Esc), Wish::Draw));
-    assert!(matches!(send("Kdie", KeyCode::Enter), Wish::Draw));
+    assert!(matches!(send("Kkill", KeyCode::Esc), Effect::Draw));
+    assert!(matches!(send("Kdie", KeyCode::Enter), Effect::Draw));
     assert!(monitor.message.contains("no signal"), "{}", monitor.message);
 }
 
@@ -135,7 +135,7 @@ fn the_choice_stays_on_its_process_while_rows_move() {
     next.processes.clear();
     monitor.heard(next);
     assert!(monitor.process().is_none());
-    assert!(matches!(press(&mut monitor, KeyCode::Char('H')), Wish::Draw));
+    assert!(matches!(press(&mut monitor, KeyCode::Char('H')), Effect::Draw));
     for key in [KeyCode::Up, KeyCode::Down, KeyCode::PageDown, KeyCode::Home, KeyCode::End] {
         press(&mut monitor, key);
     }
@@ -156,13 +156,13 @@ fn filters_as_it_is_typed() {
 #[test]
 fn keys_of_the_end() {
     let mut monitor = Monitor::new(cluster());
-    assert!(matches!(press(&mut monitor, KeyCode::Char('q')), Wish::Quit));
+    assert!(matches!(press(&mut monitor, KeyCode::Char('q')), Effect::Quit));
     let ctrl = |letter| KeyEvent::new(KeyCode::Char(letter), KeyModifiers::CONTROL);
-    assert!(matches!(monitor.key(ctrl('c')), Wish::Quit));
-    assert!(matches!(monitor.key(ctrl('z')), Wish::Suspend));
+    assert!(matches!(monitor.key(ctrl('c')), Effect::Quit));
+    assert!(matches!(monitor.key(ctrl('z')), Effect::Suspend));
     press(&mut monitor, KeyCode::Char('/'));
-    assert!(matches!(press(&mut monitor, KeyCode::Char('q')), Wish::Draw), "typed, not meant");
-    assert!(matches!(monitor.key(ctrl('c')), Wish::Quit), "even while typing");
+    assert!(matches!(press(&mut monitor, KeyCode::Char('q')), Effect::Draw), "typed, not meant");
+    assert!(matches!(monitor.key(ctrl('c')), Effect::Quit), "even while typing");
 }
 
 #[test]

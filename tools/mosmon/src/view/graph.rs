@@ -1,7 +1,7 @@
 //! The pane of nodes as a graph over time: a line for each node, of the quantity that the bars would show.
 
 use super::Palette;
-use crate::measures::Bars;
+use crate::measures::{Bars, in_words};
 use crate::monitor::Monitor;
 use api::NodeInfo;
 use command_line::output::clean;
@@ -43,7 +43,7 @@ pub fn draw(monitor: &Monitor, palette: Palette, frame: &mut Frame<'_>, area: Re
         Chart::new(sets.collect()).x_axis(time.style(palette.faint())).y_axis(value.style(palette.faint()));
     frame.render_widget(axes, chart);
     let name = |(node, colour): (&&NodeInfo, Color)| {
-        let text = format!(" ● {} {} ", clean(&node.name), super::nodes::in_words(monitor.bars, node));
+        let text = format!(" ● {} {} ", clean(&node.name), in_words(monitor.bars, node));
         Span::styled(text, palette.colour(colour))
     };
     let mut names: Vec<Span<'_>> = shown().map(name).collect();

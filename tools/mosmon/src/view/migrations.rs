@@ -1,6 +1,6 @@
 //! The pane of migrations: those in flight with their phase and rate, then the recent ones.
 
-use super::{Palette, pane};
+use super::{Palette, pane, right};
 use crate::monitor::{Monitor, Pane, ended};
 use api::MigrationInfo;
 use command_line::moves::ratio;
@@ -9,7 +9,7 @@ use command_line::quantity::{bytes_short, millis};
 use ratatui::Frame;
 use ratatui::layout::{Alignment, Constraint, Rect};
 use ratatui::style::Style;
-use ratatui::text::{Line, Span};
+use ratatui::text::Span;
 use ratatui::widgets::{Cell, Paragraph, Row, Table};
 
 /// Draws the pane.
@@ -46,10 +46,6 @@ pub fn draw(monitor: &Monitor, palette: Palette, frame: &mut Frame<'_>, area: Re
     }
     let widths = widths.into_iter().map(Constraint::Length).chain([Constraint::Fill(1)]);
     frame.render_widget(Table::new(rows, widths).column_spacing(1), inside);
-}
-
-fn right(text: String) -> Cell<'static> {
-    Cell::from(Line::from(text).alignment(Alignment::Right))
 }
 
 fn style(migration: &MigrationInfo, palette: Palette) -> Style {

@@ -1,8 +1,8 @@
 //! The pane of nodes, with a bar for each. Lying bars have figures beside them; standing bars are side by side, as in
 //! the old monitor.
 
-use super::{Palette, graph, pane};
-use crate::measures::{Bars, measure, used};
+use super::{Palette, graph, pane, right};
+use crate::measures::{Bars, in_words, measure, used};
 use crate::monitor::{Monitor, Pane};
 use api::NodeInfo;
 use command_line::output::clean;
@@ -57,16 +57,6 @@ pub fn draw(monitor: &Monitor, palette: Palette, frame: &mut Frame<'_>, area: Re
         standing(monitor, palette, frame, inside, &nodes[from..], scale);
     } else {
         lying(monitor, palette, frame, inside, &nodes[from..], scale);
-    }
-}
-
-/// The value of a node's bar as text.
-pub fn in_words(bars: Bars, node: &NodeInfo) -> String {
-    match bars {
-        _ if node.state == "down" => "-".into(),
-        Bars::Load => format!("{:.2}", node.load),
-        Bars::Speed => node.speed.to_string(),
-        Bars::Memory | Bars::Utilisation => format!("{:.0}%", measure(bars, node) * 100.0),
     }
 }
 
@@ -154,10 +144,6 @@ fn lying(
         .header(Row::new(heads).style(palette.faint()))
         .column_spacing(1);
     frame.render_widget(table, area);
-}
-
-fn right(text: impl Into<String>) -> Cell<'static> {
-    Cell::from(Line::from(text.into()).alignment(Alignment::Right))
 }
 
 /// Switches of a node, and whether its figures are old.

@@ -151,8 +151,8 @@ fn the_queue_takes_the_place_of_the_processes() {
     for (width, height) in [(1, 1), (2, 40), (5, 3), (20, 8), (400, 2)] {
         drawn(&monitor, width, height);
     }
-    let wish = press(&mut monitor, KeyCode::Char('H'));
-    assert!(matches!(wish, crate::monitor::Wish::Draw), "no key acts on a process that is not shown");
+    let effect = press(&mut monitor, KeyCode::Char('H'));
+    assert!(matches!(effect, crate::monitor::Effect::Draw), "no key acts on a process that is not shown");
     press(&mut monitor, KeyCode::Char('b'));
     assert!(drawn(&monitor, 100, 30).contains("xz -9"));
 }

@@ -8,6 +8,7 @@ use crate::{clock, server};
 use api::{ApiError, quantity};
 use chrono::NaiveDateTime;
 use queue_api::client::Client;
+use queue_api::variables::Variables;
 use queue_api::{Array, Condition, Dependency, Filter, Memory, Resources, Spec, TaskId, Text, Warning};
 
 /// Those that `qalter` has too.
@@ -21,10 +22,7 @@ pub const CHANGEABLE: Table = &[
     ("l=", "Resources: h_rt, h_vmem, h_rss, mem_free, slots, hostname, a class, or COUNTED=N"),
     ("N=", "The job's name"),
     ("p=", "From -1023 to 0: start later than your other jobs"),
-    (
-        "pe==",
-        "NAME SLOTS: on one node if the name has smp, thread, openmp, omp, shm, shared or serial in it; else on any",
-    ),
+    ("pe==", "NAME SLOTS: on any nodes if the name is one of MPI, such as mpi or orte; else on one"),
     ("q=", "QUEUE or QUEUE@NODE"),
     ("tc=", "The most tasks of the array that run at a time"),
 ];
@@ -43,8 +41,8 @@ pub const OPTIONS: Table = &[
 pub const HARMLESS: &str = "ac= binding= dc= js= M= m= R= sc= w=";
 pub const REFUSED: &str = "@= ar= c= ckpt= clear dl= jsv= masterq=";
 
-/// Parallel environments have no settings here, so their names tell which ones mean the CPUs of one node.
-const OF_ONE_NODE: [&str; 7] = ["smp", "thread", "openmp", "omp", "shm", "shared", "serial"];
+/// What a user is told whose job does not fit on the one node of its parallel environment.
+pub const ONE_NODE: &str = "This -pe means the CPUs of one node. For those of several, use -pe mpi.";
 
 /// Reads `y` or `n`.
 pub fn yes(text: &str) -> Result<bool, String> {
@@ -114,14 +112,25 @@ fn array(text: &str) -> Result<Array, String> {
     }
 }
 
+/// Whether a parallel environment may have slots on several nodes. There are no settings for them, so the name must say so. One
+/// node is right for any program, while a program with threads would lose the slots of all others.
+fn is_of_mpi(name: &str) -> bool {
+    let name = name.to_ascii_lowercase();
+    let words = || name.split(|letter: char| !letter.is_ascii_alphabetic());
+    let is_mpi = |word: &str| {
+        word.ends_with("mpi") || ["mpi", "openmpi", "mvapich", "orte"].iter().any(|it| word.starts_with(it))
+    };
+    let is_local =
+        |word: &str| ["smp", "shm", "shared", "local", "single"].iter().any(|it| word.contains(it));
+    words().any(is_mpi) && !words().any(is_local)
+}
+
 /// Of a range of slots, the job gets the least.
 fn slots(text: &str, needs: &mut Resources) -> Result<(), String> {
     let (name, range) = text.split_once(' ').unwrap_or_default();
     let least = range.split('-').next().filter(|least| !least.is_empty()).map_or(Ok(1), values::count)?;
-    // `openmpi` and `ompi` are no kinds of OpenMP.
-    let name = name.to_ascii_lowercase().replace("mpi", "");
-    let is_one_node = OF_ONE_NODE.iter().any(|word| name.contains(word));
-    (needs.ranks, needs.cpus_per_rank) = if is_one_node { (None, Some(least)) } else { (Some(least), None) };
+    (needs.ranks, needs.cpus_per_rank) =
+        if is_of_mpi(name) { (Some(least), None) } else { (None, Some(least)) };
     Ok(())
 }
 
@@ -171,10 +180,7 @@ fn resource(item: &str, spec: &mut Spec) -> Result<(), String> {
             values::add_counted(needs, &format!("{name}:{value}"))?;
         }
         _ => {
-            return Err(format!(
-                "the resource `{}` is not supported by this queue",
-                api::files::shortened(item)
-            ));
+            return Err(format!("the resource `{}` is not supported by this queue", api::shortened(item)));
         }
     }
     Ok(())
@@ -186,11 +192,17 @@ pub fn export(line: &Line, draft: &mut Draft) {
         draft
             .export(&Vec::from_iter(given.value.0.split(|byte| *byte == b',').map(|word| Text(word.into()))));
     }
-    let pair = |name: &str, value: Text| Text([name.as_bytes(), b"=", &value.0].concat());
-    let origin = |name| Some(pair(&format!("SGE_O_{name}"), std::env::var_os(name)?.into()));
-    draft.set(["HOME", "LOGNAME", "MAIL", "PATH", "SHELL", "TZ"].into_iter().filter_map(origin));
-    draft.set([pair("SGE_ROOT", crate::shims::grid_engine_root().into())]);
-    draft.set(line.last("pe").and_then(|given| Some(pair("PE", given.text().split(' ').next()?.into()))));
+    let mut all = Variables::default();
+    for name in ["HOME", "LOGNAME", "MAIL", "PATH", "SHELL", "TZ"] {
+        std::env::var_os(name)
+            .into_iter()
+            .for_each(|value| all.set_bytes(&format!("SGE_O_{name}"), &value.into()));
+    }
+    let (root, commands) = super::folders();
+    all.set_bytes("SGE_ROOT", &root.into());
+    all.set_bytes("SGE_BINARY_PATH", &commands.into());
+    all.set_some("PE", line.last("pe").and_then(|given| Some(given.text().split(' ').next()?.to_string())));
+    draft.set(all.0);
 }
 
 /// Whether a name fits a pattern with `*` and `?`.
@@ -262,9 +274,25 @@ mod tests {
             (vec!["fast".into()], vec!["n1".into()], Some("long".into()))
         );
         assert_eq!(array.expect("an array").to_string(), "2-10:2%2");
-        assert_eq!(job("-pe openmpi 6").expect("read").resources.ranks, Some(6));
+
         for wrong in ["-l h_cpu=60", "-t 0-3", "-q a,b", "-a 1", "-r maybe", "-ckpt x"] {
             assert!(job(wrong).is_err(), "{wrong}");
+        }
+    }
+
+    #[test]
+    fn only_a_name_of_mpi_spreads_the_slots() {
+        let shape = |name: &str| {
+            let needs = job(&format!("-pe {name} 6")).expect("read").resources;
+            (needs.ranks, needs.cpus_per_rank)
+        };
+        for name in
+            ["mpi", "openmpi", "ompi", "impi", "orte", "MPICH2", "mpi_16_tasks_per_node", "mpi*", "dc-mpi"]
+        {
+            assert_eq!(shape(name), (Some(6), None), "{name}");
+        }
+        for name in ["smp", "openmp", "threads", "mpi-smp", "make", "compile", "by_slot", "multicore", "*"] {
+            assert_eq!(shape(name), (None, Some(6)), "{name}");
         }
     }
 

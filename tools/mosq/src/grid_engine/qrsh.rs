@@ -45,7 +45,9 @@ pub fn main(mut line: Line) -> Ending {
     }
     // A job of many slots starts its command once.
     plan.is_single = true;
+    let name = words.first().cloned().unwrap_or("QRLOGIN".into());
     if let Some(node) = node {
+        plan.draft.name_after(&name);
         let inside = draft::enclosing().ok_or(Stop::Usage("-inherit works only inside a job".into()))?;
         line.given.retain(|given| given.name == "v");
         job::export(&line, &mut plan.draft);
@@ -55,7 +57,7 @@ pub fn main(mut line: Line) -> Ending {
     super::begin_at_home(&line, &mut plan.draft);
     job::apply(&line, &mut plan.draft)?;
     job::export(&line, &mut plan.draft);
-    plan.draft.name_after(words.first().unwrap_or(&"QRLOGIN".into()));
+    plan.draft.name_after(&name);
     if line.has("hold_jid") {
         plan.draft.spec.after = job::dependencies(&line, &mut server::connect()?)?;
     }

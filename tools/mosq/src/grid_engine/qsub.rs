@@ -45,7 +45,7 @@ pub const SYNTAX: Syntax = Syntax {
 
 pub fn main(mut line: Line) -> Ending {
     let operands = std::mem::take(&mut line.operands);
-    let shell = |line: &Line| line.last("S").map(|given| vec![given.value.clone()]);
+
     let mut draft = Draft::of_new_job(Dialect::GridEngine)?;
     draft.launch.program = if line.read("b", job::yes)? != Some(true) {
         let path = operands.first();
@@ -55,7 +55,7 @@ pub fn main(mut line: Line) -> Ending {
         let script = Script::new(&bytes, path)?;
         let prefix = line.last("C").map_or(PREFIX.into(), |given| given.text());
         line.put_behind(script.directives(&prefix, &SYNTAX)?);
-        let interpreter = shell(&line).or(script.interpreter()).unwrap_or(vec!["/bin/sh".into()]);
+        let interpreter = interpreter(&line, &script);
         script.into_program(interpreter, operands.get(1..).unwrap_or_default())
     } else if operands.is_empty() {
         return Err(Stop::Usage("-b y needs a command".into()));
@@ -77,6 +77,14 @@ pub fn main(mut line: Line) -> Ending {
     }
     draft.launch.append = true;
     submit(&line, draft)
+}
+
+/// What runs a script: the shell of `-S`, or that of its first line, or else `/bin/sh`.
+pub fn interpreter(line: &Line, script: &Script) -> Vec<Text> {
+    line.last("S")
+        .map(|given| vec![given.value.clone()])
+        .or(script.interpreter())
+        .unwrap_or(vec!["/bin/sh".into()])
 }
 
 /// Applies the options of a job, but for the jobs for which it waits. It must have a name, as its files may depend on that.
@@ -104,8 +112,12 @@ fn submit(line: &Line, mut draft: Draft) -> Ending {
     draft.spec.after = job::dependencies(line, &mut client)?;
     let answer =
         if is_check { draft.check(&mut client).map(|()| None) } else { draft.submit(&mut client).map(Some) };
+    let is_on_one_node = line.has("pe") && draft.spec.resources.ranks.is_none();
     let answer = answer.map_err(|error| match server::unknown_queue(&mut client, &draft.spec) {
         Some(name) => unable(&format!("Job was rejected because job requests unknown queue \"{name}\"")),
+        None if is_on_one_node && error.kind == api::ErrorKind::Refused => {
+            unable(&format!("{error}\n{}", job::ONE_NODE))
+        }
         None => unable(&error.to_string()),
     });
     let Some(job) = answer? else {

@@ -180,7 +180,7 @@ impl Syntax {
     pub fn read(&self, words: impl IntoIterator<Item = Text>) -> Result<Line, Stop> {
         let (mut words, mut line) = (words.into_iter(), Line::default());
         while let Some(word) = words.next() {
-            let unknown = || Stop::Unknown(api::files::shortened(&word.to_string()));
+            let unknown = || Stop::Unknown(api::shortened(&word.to_string()));
             match &word.0[..] {
                 b"--" => break,
                 [b'-', name @ ..] if !name.is_empty() && self.dialect == Dialect::GridEngine => {

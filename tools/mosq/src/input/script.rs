@@ -112,7 +112,7 @@ impl Script {
             let read =
                 syntax.read(words.into_iter().map(Text)).map_err(|stop| wrong(&stop.in_three_parts().why))?;
             if let Some(word) = read.operands.first() {
-                let word = api::files::shortened(&word.to_string());
+                let word = api::shortened(&word.to_string());
                 let hint =
                     if word.is_ascii() { "" } else { "; has an editor replaced a dash, a quote or a space?" };
                 return Err(wrong(&format!("`{}` is no option{hint}", word.escape_default())));

@@ -1,6 +1,6 @@
 //! The values of options that several commands have.
 
-use api::files::shortened;
+use api::shortened;
 use nix::unistd::User;
 use queue_api::{Condition, Dependency, Resources, TaskId, Warning};
 use std::str::FromStr;

@@ -64,6 +64,7 @@ impl List {
             queues: self.queue,
             accounts: self.account,
             states: self.state,
+            with_steps: common.json,
             ..Filter::default()
         };
         let entries = server::list(&mut super::connect(common)?, filter)?;

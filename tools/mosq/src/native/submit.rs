@@ -189,8 +189,7 @@ impl Submit {
                 .map_err(|error| Stop::Usage(format!("{}: {error}", words[0])))?;
             let script = Script::new(&bytes, words.first().filter(|_| !is_piped))?;
             directives = honour(&script, &mut draft)?;
-            let shell = directives.last("S").map(|given| vec![given.value.clone()]);
-            let interpreter = shell.or(script.interpreter()).unwrap_or(vec!["/bin/sh".into()]);
+            let interpreter = grid_engine::qsub::interpreter(&directives, &script);
             draft.launch.program = script.into_program(interpreter, &words[1..]);
         } else {
             draft.launch.program = Program::Command(words.clone());

@@ -12,3 +12,6 @@ pub mod sinfo;
 pub mod squeue;
 pub mod srun;
 mod terms;
+
+/// The release of Slurm whose options and formats the commands have. Tools choose their options by it.
+pub const SLURM_RELEASE: &str = "22.05.8";

@@ -4,7 +4,7 @@ use super::terms::{self, or_null};
 use crate::input::values;
 use crate::{clock, server};
 
-use queue_api::{Details, Entry, Memory, NodeEntry, Overview, Program, QueueEntry, Tasks, Text};
+use queue_api::{Details, Entry, Memory, NodeEntry, Overview, QueueEntry, Tasks, Text};
 
 fn compressed(names: &[String]) -> String {
     server::sorted_list(names.iter().map(String::as_str))
@@ -27,7 +27,7 @@ pub fn job(details: &Details, entry: &Entry) -> Vec<String> {
         .map_or(gid.to_string(), |group| group.name);
     let time = |ms| terms::time(ms, "Unknown");
     let eligible = time(terms::is_eligible(entry).then_some(entry.submitted_ms).max(spec.begin_ms));
-    let is_batch = launch.as_ref().is_none_or(|launch| launch.program != Program::Allocation);
+    let is_batch = !entry.is_allocation;
     let (cpus_per_rank, ranks) =
         (needs.cpus_per_rank.unwrap_or(1), entry.shares.iter().map(|share| share.ranks).sum());
     let ranks = needs.ranks.unwrap_or(*nodes).max(ranks);
@@ -114,7 +114,7 @@ pub fn queue(queue: &QueueEntry, overview: &Overview) -> Vec<String> {
     let usual = queue.default_time_secs.map_or("NONE".into(), clock::full_span);
     vec![
         format!("PartitionName={}", queue.name),
-        "AllowGroups=ALL AllowAccounts=ALL AllowQos=ALL".into(),
+        format!("AllowGroups={} AllowAccounts=ALL AllowQos=ALL", terms::groups(queue, "ALL")),
         format!("AllocNodes=ALL Default={} QoS=N/A", if queue.is_default { "YES" } else { "NO" }),
         format!("DefaultTime={usual} DisableRootJobs=NO ExclusiveUser=NO GraceTime=0 Hidden=NO"),
         format!("MaxNodes=UNLIMITED MaxTime={limit} MinNodes=0 LLN=NO MaxCPUsPerNode=UNLIMITED"),
@@ -126,7 +126,7 @@ pub fn queue(queue: &QueueEntry, overview: &Overview) -> Vec<String> {
         "OverTimeLimit=NONE PreemptMode=OFF".into(),
         format!("State=UP TotalCPUs={cpus} TotalNodes={count} SelectTypeParameters=NONE"),
         "JobDefaults=(null)".into(),
-        "DefMemPerNode=UNLIMITED MaxMemPerNode=UNLIMITED".into(),
+        format!("DefMemPerCPU={} MaxMemPerNode=UNLIMITED", queue.default_memory_per_cpu.div_ceil(1 << 20)),
         format!("TRES=cpu={cpus},mem={}M,node={count},billing={cpus}", memory >> 20),
     ]
 }
@@ -145,7 +145,7 @@ pub fn node(node: &NodeEntry, overview: &Overview) -> Vec<String> {
         format!("AvailableFeatures={classes}"),
         format!("ActiveFeatures={classes}"),
         format!("Gres={}", or_null(Some(terms::counted(node.counted.iter().map(|(name, it)| (name, it.1)))))),
-        format!("NodeAddr={name} NodeHostName={name} Version={}", crate::shims::SLURM_RELEASE),
+        format!("NodeAddr={} NodeHostName={name} Version={}", terms::address(node), super::SLURM_RELEASE),
         "OS=Linux".into(),
         format!(
             "RealMemory={memory} AllocMem={reserved} FreeMem={} Sockets={cpus} Boards=1",
@@ -157,5 +157,9 @@ pub fn node(node: &NodeEntry, overview: &Overview) -> Vec<String> {
         "LastBusyTime=Unknown".into(),
         format!("CfgTRES=cpu={cpus},mem={memory}M,billing={cpus}"),
         format!("AllocTRES=cpu={taken},mem={reserved}M"),
+        // As in a Slurm that measures no energy.
+        "CapWatts=n/a".into(),
+        "CurrentWatts=0 AveWatts=0".into(),
+        "ExtSensorsJoules=n/s ExtSensorsWatts=0 ExtSensorsTemp=n/s".into(),
     ]
 }

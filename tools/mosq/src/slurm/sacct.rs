@@ -1,6 +1,6 @@
 //! `sacct`: lists jobs with what they have used, also those that have ended.
 //!
-//! The queue keeps one record of a task. The line of its `.batch` step is made from that.
+//! The queue measures a task as a whole. The line of its `.batch` step is made from the task's record, and has all its use.
 
 use super::columns::{MAX_WIDTH, cell};
 use super::terms;
@@ -10,7 +10,7 @@ use crate::stop::{Ending, Stop};
 use crate::{clock, server};
 use command_line::output;
 use queue_api::variables::CLUSTER;
-use queue_api::{Dialect, Entry, Exit, State};
+use queue_api::{Dialect, Entry, Exit, State, StepEntry, Target};
 
 pub const SYNTAX: Syntax = Syntax {
     name: "sacct",
@@ -52,25 +52,124 @@ const USUAL: &str = "JobID,JobName,Partition,Account,AllocCPUS,State,ExitCode";
 const LONG: &str =
     "JobID,JobIDRaw,JobName,Partition,MaxRSS,AveCPU,NTasks,AllocCPUS,Elapsed,State,ExitCode,ReqMem,AllocTRES";
 
-/// One line: of a task, or of its script.
+/// What a line tells of.
+#[derive(Clone, Copy)]
+enum Subject<'a> {
+    Task,
+    Script,
+    Step(&'a StepEntry),
+}
+
+/// One line.
 struct Row<'a> {
     entry: &'a Entry,
-    is_step: bool,
+    subject: Subject<'a>,
     /// The letter of the unit of sizes, and its power of two.
     unit: Option<(char, u32)>,
 }
 
-impl Row<'_> {
-    fn of_job(&self, text: impl ToString) -> String {
-        if self.is_step { String::new() } else { text.to_string() }
+/// The lines of a task.
+fn rows(entry: &Entry, unit: Option<(char, u32)>) -> impl Iterator<Item = Row<'_>> {
+    let script = (entry.started_ms.is_some() && !entry.is_allocation).then_some(Subject::Script);
+    let steps = entry.steps.iter().flatten().map(Subject::Step);
+    [Subject::Task].into_iter().chain(script).chain(steps).map(move |subject| Row { entry, subject, unit })
+}
+
+impl<'a> Row<'a> {
+    fn is_task(&self) -> bool {
+        matches!(self.subject, Subject::Task)
     }
 
-    fn of_step(&self, text: impl ToString) -> String {
-        if self.is_step { text.to_string() } else { String::new() }
+    fn step(&self) -> Option<&'a StepEntry> {
+        if let Subject::Step(step) = self.subject { Some(step) } else { None }
+    }
+
+    fn of_job(&self, text: impl ToString) -> String {
+        if self.is_task() { text.to_string() } else { String::new() }
+    }
+
+    /// A figure of the task's whole use. Where there is no script, it is that of the only step, or else stays with the task.
+    fn of_use(&self, text: String) -> String {
+        let is_one_step = self.entry.steps.as_ref().is_some_and(|steps| steps.len() == 1);
+        let is_here = match self.subject {
+            Subject::Task => self.entry.is_allocation && !is_one_step,
+            Subject::Script => true,
+            Subject::Step(_) => self.entry.is_allocation && is_one_step,
+        };
+        if is_here { text } else { String::new() }
+    }
+
+    /// What follows the dot in its number.
+    fn step_id(&self) -> Option<String> {
+        match self.subject {
+            Subject::Task => None,
+            Subject::Script => Some("batch".into()),
+            Subject::Step(step) => Some(step.id.to_string()),
+        }
     }
 
     fn id(&self, id: String) -> String {
-        id + &self.of_step(".batch")
+        self.step_id().iter().fold(id, |id, step| format!("{id}.{step}"))
+    }
+
+    /// Whether one of these jobs, with or without a step, names this line.
+    fn is_among(&self, named: &[(Target, Option<String>)]) -> bool {
+        let Entry { job, number, .. } = *self.entry;
+        let mut steps = named.iter().filter(|(target, _)| {
+            let has_index =
+                target.indices.as_ref().zip(self.entry.index()).is_none_or(|(all, own)| all.contains(own));
+            [job, number].contains(&target.job) && has_index
+        });
+        named.is_empty() || steps.any(|(_, step)| step.is_none() || *step == self.step_id())
+    }
+
+    fn name(&self) -> String {
+        match self.subject {
+            Subject::Task => self.entry.name.clone(),
+            Subject::Script => "batch".into(),
+            Subject::Step(step) => step.name.clone(),
+        }
+    }
+
+    /// The shares that it has, unless it is a step: the script has only the first.
+    fn shares(&self) -> &[queue_api::Share] {
+        let shares = &self.entry.shares;
+        if self.is_task() { shares } else { &shares[..shares.len().min(1)] }
+    }
+
+    fn cpus(&self) -> u32 {
+        match self.subject {
+            Subject::Task => self.entry.cpus,
+            Subject::Script => self.shares().iter().map(|share| share.cpus).sum(),
+            Subject::Step(step) => step.cpus,
+        }
+    }
+
+    fn nodes(&self) -> u32 {
+        match self.subject {
+            Subject::Task => self.entry.nodes,
+            Subject::Script => 1,
+            Subject::Step(step) => step.nodes,
+        }
+    }
+
+    fn node_list(&self) -> String {
+        match self.step() {
+            Some(step) => step.node_list.clone(),
+            None if self.shares().is_empty() => "None assigned".into(),
+            None => server::sorted_list(self.shares().iter().map(|share| share.node.as_str())),
+        }
+    }
+
+    fn resources(&self) -> String {
+        match self.subject {
+            Subject::Task => self.entry.started_ms.map(|_| terms::resources(self.entry)).unwrap_or_default(),
+            Subject::Script => {
+                let memory = terms::size(self.shares().iter().map(|share| share.memory).sum());
+                format!("cpu={},mem={memory},node=1", self.cpus())
+            }
+            Subject::Step(step) => format!("cpu={},node={}", step.cpus, step.nodes),
+        }
     }
 
     fn size(&self, bytes: u64, usual: String) -> String {
@@ -80,33 +179,67 @@ impl Row<'_> {
 
     fn peak(&self) -> String {
         let bytes = self.entry.peak_bytes;
-        self.of_step(self.size(bytes, format!("{}K", bytes >> 10)))
+        self.of_use(self.size(bytes, format!("{}K", bytes >> 10)))
     }
 
     fn state(&self) -> String {
         let Entry { state, exit, cancelled_by, .. } = *self.entry;
-        let is_killed = matches!((state, exit), (State::Timeout, _) | (State::Failed, Some(Exit::Signal(_))));
-        match cancelled_by.filter(|_| state == State::Cancelled) {
-            _ if self.is_step && is_killed => "CANCELLED".into(),
-            Some(uid) if !self.is_step => format!("CANCELLED by {uid}"),
-            _ => terms::state(state).0.into(),
-        }
+        let state = match (self.subject, state, exit) {
+            (Subject::Task, State::Cancelled, _) => {
+                return cancelled_by.map_or("CANCELLED".into(), |uid| format!("CANCELLED by {uid}"));
+            }
+            (Subject::Step(StepEntry { end: Some((_, exit)), .. }), ..) => match exit {
+                Exit::Code(0) => State::Completed,
+                Exit::Code(_) => State::Failed,
+                Exit::Signal(_) => State::Cancelled,
+            },
+            (Subject::Step(_), State::Completed | State::Failed | State::Timeout, _)
+            | (Subject::Script, State::Timeout, _)
+            | (Subject::Script, State::Failed, Some(Exit::Signal(_))) => State::Cancelled,
+            _ => state,
+        };
+        terms::state(state).0.into()
     }
 
     fn exit_code(&self) -> String {
-        match self.entry.state {
-            State::OutOfMemory => "0:125".into(),
-            State::Cancelled | State::Timeout if !self.is_step => terms::exit_code(None),
+        match (self.subject, self.entry.state) {
+            (Subject::Step(StepEntry { end: Some((_, exit)), .. }), _) => terms::exit_code(Some(*exit)),
+            (_, State::OutOfMemory) => "0:125".into(),
+            (Subject::Step(_), _) | (Subject::Task, State::Cancelled | State::Timeout) => {
+                terms::exit_code(None)
+            }
             _ => terms::exit_code(self.entry.exit),
         }
     }
 
+    /// The highest exit of its steps.
+    fn derived_exit_code(&self) -> String {
+        let exits = self.entry.steps.iter().flatten().filter_map(|step| Some(step.end?.1));
+        self.of_job(terms::exit_code(exits.max_by_key(|exit| exit.status())))
+    }
+
+    fn started_ms(&self) -> Option<u64> {
+        self.step().map(|step| step.started_ms).or(self.entry.started_ms)
+    }
+
+    fn ended_ms(&self) -> Option<u64> {
+        self.step().and_then(|step| Some(step.end?.0)).or(self.entry.ended_ms)
+    }
+
     fn submitted(&self) -> String {
-        terms::time(self.entry.started_ms.filter(|_| self.is_step).or(Some(self.entry.submitted_ms)), "")
+        terms::time(if self.is_task() { Some(self.entry.submitted_ms) } else { self.started_ms() }, "")
     }
 
     fn secs(&self) -> u64 {
-        self.entry.elapsed_ms / 1000
+        let of_step =
+            |step: &StepEntry| self.ended_ms().unwrap_or_else(clock::now_ms).saturating_sub(step.started_ms);
+        // A step has not run while its task was on disk.
+        self.step().map_or(u64::MAX, of_step).min(self.entry.elapsed_ms) / 1000
+    }
+
+    fn time_limit(&self, written: fn(u64) -> String) -> String {
+        let none = if self.entry.started_ms.is_some() { "UNLIMITED" } else { "Partition_Limit" };
+        self.of_job(self.entry.time_secs.map_or(none.into(), written))
     }
 }
 
@@ -124,53 +257,57 @@ type Field = (&'static str, isize, fn(&Row<'_>) -> String);
 /// A name may be shortened, and then stands for the first that begins so.
 const FIELDS: &[Field] = &[
     ("Account", 10, |row| row.entry.account.clone().unwrap_or_default()),
-    ("AllocCPUS", 10, |row| row.entry.cpus.to_string()),
-    ("AllocNodes", 10, |row| row.entry.shares.len().to_string()),
-    ("AllocTRES", 10, |row| row.entry.started_ms.map(|_| terms::resources(row.entry)).unwrap_or_default()),
-    ("AveCPU", 10, |row| row.of_step(clock::full_span(row.entry.cpu_ms / 1000))),
+    ("AllocCPUS", 10, |row| row.cpus().to_string()),
+    ("AllocNodes", 10, |row| if row.shares().is_empty() { 0 } else { row.nodes() }.to_string()),
+    ("AllocTRES", 10, |row| row.resources()),
+    ("AveCPU", 10, |row| {
+        row.of_use(clock::full_span(
+            row.entry.cpu_ms / 1000 / u64::from(row.step().map_or(1, |step| step.ranks.max(1))),
+        ))
+    }),
     ("AveRSS", 10, |_| String::new()),
     ("Cluster", 10, |_| CLUSTER.into()),
     ("Comment", 14, |row| row.of_job(row.entry.comment.as_deref().unwrap_or_default())),
-    ("CPUTime", 10, |row| clock::full_span(row.secs() * u64::from(row.entry.cpus))),
-    ("CPUTimeRAW", 10, |row| (row.secs() * u64::from(row.entry.cpus)).to_string()),
-    ("DerivedExitCode", 15, |row| row.of_job("0:0")),
+    ("CPUTime", 10, |row| clock::full_span(row.secs() * u64::from(row.cpus()))),
+    ("CPUTimeRAW", 10, |row| (row.secs() * u64::from(row.cpus())).to_string()),
+    ("DerivedExitCode", 15, |row| row.derived_exit_code()),
     ("Elapsed", 10, |row| clock::full_span(row.secs())),
     ("ElapsedRaw", 10, |row| row.secs().to_string()),
     ("Eligible", 19, |row| if terms::is_eligible(row.entry) { row.submitted() } else { "Unknown".into() }),
-    ("End", 19, |row| terms::time(row.entry.ended_ms, "Unknown")),
+    ("End", 19, |row| terms::time(row.ended_ms(), "Unknown")),
     ("ExitCode", 8, |row| row.exit_code()),
     ("JobID", -12, |row| row.id(server::id_of(row.entry))),
     ("JobIDRaw", -12, |row| row.id(row.entry.number.to_string())),
-    ("JobName", 10, |row| if row.is_step { "batch".into() } else { row.entry.name.clone() }),
+    ("JobName", 10, |row| row.name()),
     ("MaxDiskRead", 12, |_| String::new()),
     ("MaxDiskWrite", 12, |_| String::new()),
     ("MaxRSS", 10, |row| row.peak()),
     ("MaxVMSize", 10, |_| String::new()),
-    ("NCPUS", 10, |row| row.entry.cpus.to_string()),
-    ("NNodes", 8, |row| row.entry.nodes.to_string()),
-    ("NodeList", 15, |row| {
-        if row.entry.shares.is_empty() { "None assigned".into() } else { server::nodes_of(row.entry) }
+    ("NCPUS", 10, |row| row.cpus().to_string()),
+    ("NNodes", 8, |row| row.nodes().to_string()),
+    ("NodeList", 15, |row| row.node_list()),
+    ("NTasks", 8, |row| {
+        if row.is_task() { String::new() } else { row.step().map_or(1, |step| step.ranks).to_string() }
     }),
-    ("NTasks", 8, |row| row.of_step(1)),
     ("Partition", 10, |row| row.of_job(&row.entry.queue)),
     ("QOS", 10, |row| row.of_job("normal")),
     ("Reason", 22, |row| row.of_job(terms::reason(row.entry))),
-    ("ReqCPUS", 8, |row| row.entry.cpus.to_string()),
+    ("ReqCPUS", 8, |row| row.cpus().to_string()),
     ("ReqMem", 10, |row| {
         let bytes = server::memory_of(row.entry);
         row.of_job(row.size(bytes, terms::size(bytes)))
     }),
-    ("ReqNodes", 8, |row| row.entry.nodes.to_string()),
+    ("ReqNodes", 8, |row| row.nodes().to_string()),
     ("ReqTRES", 10, |row| row.of_job(terms::resources(row.entry))),
     ("Restarts", 8, |row| row.of_job(row.entry.restarts)),
-    ("Start", 19, |row| terms::time(row.entry.started_ms, "Unknown")),
+    ("Start", 19, |row| terms::time(row.started_ms(), "Unknown")),
     ("State", 10, |row| row.state()),
     ("Submit", 19, |row| row.submitted()),
-    ("Timelimit", 10, |row| row.of_job(row.entry.time_secs.map_or("UNLIMITED".into(), clock::full_span))),
-    ("TimelimitRaw", 12, |row| {
-        row.of_job(row.entry.time_secs.map_or("UNLIMITED".into(), |secs| secs.div_ceil(60).to_string()))
+    ("Timelimit", 10, |row| row.time_limit(clock::full_span)),
+    ("TimelimitRaw", 12, |row| row.time_limit(|secs| secs.div_ceil(60).to_string())),
+    ("TotalCPU", 10, |row| {
+        if row.is_task() { cpu_time(row.entry.cpu_ms) } else { row.of_use(cpu_time(row.entry.cpu_ms)) }
     }),
-    ("TotalCPU", 10, |row| cpu_time(row.entry.cpu_ms)),
     ("UID", 6, |row| row.of_job(row.entry.uid)),
     ("User", 9, |row| row.of_job(&row.entry.user)),
 ];
@@ -241,20 +378,22 @@ impl Layout {
     }
 }
 
-fn entries(line: &Line) -> Result<Vec<Entry>, Stop> {
+fn entries(line: &Line, with_steps: bool) -> Result<Vec<Entry>, Stop> {
     let Some(mut filter) = terms::filter(line)? else { return Ok(Vec::new()) };
     let (me, is_by_number) = (nix::unistd::getuid(), !filter.targets.is_empty());
     if filter.uids.is_empty() && !is_by_number && !me.is_root() && !line.has("allusers") {
         filter.uids.push(me.as_raw());
     }
+    filter.with_steps = with_steps;
     let usual_start = if is_by_number { 0 } else { clock::moment("today").unwrap_or_default() };
     filter.ended_since_ms = Some(line.read("starttime", clock::moment)?.unwrap_or(usual_start));
     // The whole of the last second counts.
     filter.submitted_before_ms = line.read("endtime", clock::moment)?.map(|ms| ms + 1000);
     let (mut entries, nodes) = (server::list(&mut server::connect()?, filter)?, terms::nodes(line)?);
+    // Slurm chooses by the time since which a job could have started.
     let has_all = is_by_number || line.has("states");
     entries.retain(|it| {
-        terms::is_on(it, &nodes) && (has_all || it.state != State::Pending || terms::is_eligible(it))
+        terms::is_on(it, &nodes) && (has_all || it.started_ms.is_some() || terms::is_eligible(it))
     });
     Ok(if line.has("array") { server::one_by_one(entries).collect() } else { entries })
 }
@@ -278,10 +417,15 @@ pub fn main(line: Line) -> Ending {
         }
     }
     let has_steps = !line.has("allocations");
-    for entry in &entries(&line)? {
-        layout.row(&mut out, |field, _| field.2(&Row { entry, is_step: false, unit }));
-        if has_steps && entry.started_ms.is_some() {
-            layout.row(&mut out, |field, _| field.2(&Row { entry, is_step: true, unit }));
+    let step_of = |word: &str| word.split_once('.').filter(|_| has_steps).map(|(_, step)| step.to_string());
+    let mut named = line.each("jobs", |word| Ok((terms::target(word)?, step_of(word))))?;
+    if named.iter().all(|(_, step)| step.is_none()) {
+        named.clear();
+    }
+    let needs_steps = has_steps || layout.fields.iter().any(|field| field.0 == "DerivedExitCode");
+    for entry in &entries(&line, needs_steps)? {
+        for row in rows(entry, unit).filter(|row| (has_steps || row.is_task()) && row.is_among(&named)) {
+            layout.row(&mut out, |field, _| field.2(&row));
         }
     }
     output::raw(&out);
@@ -296,16 +440,32 @@ mod tests {
         let layout =
             Layout::of(&SYNTAX.read(words.split(' ').map(Into::into)).expect("read")).expect("fields");
         let mut out = String::new();
-        for is_step in [false, true] {
-            layout.row(&mut out, |field, _| field.2(&Row { entry, is_step, unit: None }));
-        }
+        rows(entry, None).for_each(|row| layout.row(&mut out, |field, _| field.2(&row)));
         out
+    }
+
+    #[test]
+    fn the_use_of_a_task_is_on_one_line() {
+        let entry = |is_allocation, steps| Entry {
+            job: 5,
+            state: State::Completed,
+            started_ms: Some(1),
+            peak_bytes: 2048,
+            is_allocation,
+            steps: Some((0..steps).map(|id| StepEntry { id, ..StepEntry::default() }).collect()),
+            ..Entry::default()
+        };
+        let peaks = |entry| lines("-P -o jobid,maxrss", &entry);
+        assert_eq!(peaks(entry(false, 1)), "5|\n5.batch|2K\n5.0|\n");
+        assert_eq!(peaks(entry(true, 1)), "5|\n5.0|2K\n");
+        assert_eq!(peaks(entry(true, 2)), "5|2K\n5.0|\n5.1|\n");
     }
 
     #[test]
     fn a_cancelled_job_and_its_script_have_a_line_each() {
         let (state, exit) = (State::Cancelled, Some(Exit::Signal(15)));
-        let entry = Entry { job: 5, state, exit, cancelled_by: Some(0), ..Entry::default() };
+        let entry =
+            Entry { job: 5, state, exit, cancelled_by: Some(0), started_ms: Some(1), ..Entry::default() };
         assert_eq!(lines("-P -b", &entry), "5|CANCELLED by 0|0:0\n5.batch|CANCELLED|0:15\n");
         assert_eq!(lines("-p --delimiter=; -o exit", &entry), "0:0;\n0:15;\n");
         assert_eq!(lines("-o jobid%-7,state", &entry), "5       CANCELLED+ \n5.batch  CANCELLED \n");

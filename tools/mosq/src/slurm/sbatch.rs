@@ -1,6 +1,6 @@
 //! `sbatch`: submits a script.
 
-use super::job;
+use super::{job, terms};
 use crate::draft::Draft;
 use crate::input::options::{Line, Syntax};
 use crate::input::script::{self, Script};
@@ -9,7 +9,7 @@ use crate::stop::{Ending, Stop, tell};
 use api::{ApiError, ErrorKind};
 use command_line::output;
 use queue_api::client::Client;
-use queue_api::{Dialect, Exit};
+use queue_api::{Dialect, Entry, Exit};
 
 /// What a directive begins with.
 pub const PREFIX: &str = "#SBATCH";
@@ -28,7 +28,7 @@ pub const SYNTAX: Syntax = Syntax {
             ("no-requeue", "Fail if the node is lost"),
             ("parsable", "Print only the job's number"),
             ("requeue", "Start again if the node is lost"),
-            ("test-only", "Only check the job"),
+            ("test-only", "Only check the job, and tell when it could start"),
             ("wait|W", "Wait for the job, and end with its status"),
             ("wrap=", "Run this line of the shell instead of a script"),
         ],
@@ -71,13 +71,18 @@ pub fn main(mut line: Line) -> Ending {
     draft.launch.program = script.into_program(interpreter, &arguments);
 
     let mut client = server::connect()?;
-    draft.spec.may_be_too_wide = true;
+    draft.spec.may_be_too_wide = !line.has("test-only");
     if !draft.spec.after.is_empty() && draft.check(&mut client).is_err() {
         leave_out_unknown_jobs(&mut client, &mut draft);
     }
     if line.has("test-only") {
-        draft.check(&mut client).map_err(|error| rejected(&mut client, &draft, error))?;
-        tell("sbatch: the queue would accept this job");
+        let entry = draft.forecast(&mut client).map_err(|error| rejected(&mut client, &draft, error))?;
+        let (time, nodes) =
+            (terms::time(entry.expected_ms, "Unknown"), terms::or_null(Some(server::nodes_of(&entry))));
+        let Entry { job, cpus, queue, .. } = entry;
+        tell(format!(
+            "sbatch: Job {job} to start at {time} using {cpus} processors on nodes {nodes} in partition {queue}"
+        ));
         return Ok(0);
     }
     let job = draft.submit(&mut client).map_err(|error| rejected(&mut client, &draft, error))?;

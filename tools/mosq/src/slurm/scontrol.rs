@@ -25,10 +25,7 @@ pub const SYNTAX: Syntax = Syntax {
 };
 
 fn unsupported(words: &str) -> Stop {
-    Stop::Usage(format!(
-        "`{}` is not supported by this queue; see `scontrol --help`",
-        api::files::shortened(words)
-    ))
+    Stop::Usage(format!("`{}` is not supported by this queue; see `scontrol --help`", api::shortened(words)))
 }
 
 fn targets(words: &[&str]) -> Result<Vec<Target>, Stop> {
@@ -114,7 +111,7 @@ fn show(what: &str, name: Option<&str>, is_one_line: bool) -> Ending {
                 server::sorted_list(names)
             }]);
         }
-        "config" | "conf" => return lines(settings()),
+        "config" | "conf" => return lines(settings(&overview()?)),
         _ => return Err(unsupported(&format!("show {what}"))),
     };
     let (between, end) = if is_one_line { (" ", "\n") } else { ("\n   ", "\n\n") };
@@ -130,17 +127,17 @@ fn show(what: &str, name: Option<&str>, is_one_line: bool) -> Ending {
 }
 
 /// The settings by which tools decide how to ask for jobs.
-fn settings() -> Vec<String> {
+fn settings(overview: &queue_api::Overview) -> Vec<String> {
     let settings = [
         ("AccountingStorageType", "accounting_storage/slurmdbd".into()),
         ("ClusterName", CLUSTER.into()),
-        ("KillWait", "30 sec".into()),
+        ("KillWait", format!("{} sec", overview.kill_wait_secs)),
         ("MaxArraySize", queue_api::MAX_ARRAY.to_string()),
         ("MinJobAge", format!("{} sec", terms::MIN_JOB_AGE)),
         ("MpiDefault", "none".into()),
         ("SchedulerType", "sched/backfill".into()),
         ("SelectType", "select/cons_tres".into()),
-        ("SLURM_VERSION", String::from(crate::shims::SLURM_RELEASE)),
+        ("SLURM_VERSION", String::from(super::SLURM_RELEASE)),
     ];
     let heading = format!("Configuration data as of {}", terms::time(Some(clock::now_ms()), ""));
     [heading].into_iter().chain(settings.map(|(name, value)| format!("{name:<23} = {value}"))).collect()

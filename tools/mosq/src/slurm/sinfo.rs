@@ -81,7 +81,7 @@ const FIELDS: &[Field<Source>] = &[
     Field('s', "Size", "JOB_SIZE", |_| "1-infinite".into()),
     Field('r', "Root", "ROOT", |_| "no".into()),
     Field('h', "OverSubscribe", "OVERSUBSCRIBE", |_| "NO".into()),
-    Field('g', "Groups", "GROUPS", |_| "all".into()),
+    Field('g', "Groups", "GROUPS", |it| terms::groups(it.queue, "all")),
     Field('D', "Nodes", "NODES", |it| it.nodes.len().to_string()),
     Field('A', "NodeAI", "NODES(A/I)", |it| it.sums(whole)[..2].join("/")),
     Field('F', "NodeAIOT", "NODES(A/I/O/T)", |it| it.sums(whole).join("/")),
@@ -90,7 +90,7 @@ const FIELDS: &[Field<Source>] = &[
         server::sorted_list(it.nodes.iter().map(|node| node.name.as_str()))
     }),
     Field('n', "NodeHost", "HOSTNAMES", |it| it.node().name.clone()),
-    Field('o', "NodeAddr", "NODE_ADDR", |it| it.node().name.clone()),
+    Field('o', "NodeAddr", "NODE_ADDR", |it| terms::address(it.node())),
     Field('T', "StateLong", "STATE", |it| terms::node_state(it.node()).0.into()),
     Field('t', "StateCompact", "STATE", |it| terms::node_state(it.node()).1.into()),
     Field('c', "CPUs", "CPUS", |it| it.node().cpus.1.to_string()),

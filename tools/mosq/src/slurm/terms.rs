@@ -4,7 +4,7 @@ use crate::clock;
 use crate::input::options::Line;
 use crate::input::values;
 use crate::stop::Stop;
-use queue_api::{Entry, Exit, Filter, Memory, NodeEntry, Reason, State, Target};
+use queue_api::{Entry, Exit, Filter, Memory, NodeEntry, QueueEntry, Reason, State, Target};
 
 /// How long a job that has ended stays in `squeue -t all` and `scontrol show job`, s.
 pub const MIN_JOB_AGE: u64 = 300;
@@ -40,7 +40,7 @@ fn states(word: &str) -> Result<Vec<State>, String> {
 /// Reads `12`, `12_3` or `12_[1-5]`. A step behind a dot is left out.
 pub fn target(word: &str) -> Result<Target, String> {
     let job = word.split_once('.').map_or(word, |(job, _)| job);
-    job.trim_end_matches("_*").parse().map_err(|_| format!("Invalid job id {}", api::files::shortened(word)))
+    job.trim_end_matches("_*").parse().map_err(|_| format!("Invalid job id {}", api::shortened(word)))
 }
 
 /// What the options `jobs`, `user`, `me`, `name`, `partition`, `account` and `states` choose. Absent: no job can fit.
@@ -95,9 +95,10 @@ pub fn is_held(entry: &Entry) -> bool {
     matches!(entry.reason, Some(Reason::Held | Reason::HeldByRoot))
 }
 
-/// Whether a task would start if there were room.
+/// Whether a task would start, or would have started, if there were room.
 pub fn is_eligible(entry: &Entry) -> bool {
     !is_held(entry)
+        && !entry.was_held_back
         && !matches!(entry.reason, Some(Reason::Dependency | Reason::DependencyNever | Reason::BeginTime))
 }
 
@@ -149,6 +150,16 @@ pub fn or_null(text: Option<impl ToString>) -> String {
 /// `gpu:2,fpga:1`.
 pub fn counted<'a>(all: impl Iterator<Item = (&'a String, u32)>) -> String {
     Vec::from_iter(all.map(|(name, count)| format!("{name}:{count}"))).join(",")
+}
+
+/// The groups that may use a queue, or the word for all.
+pub fn groups(queue: &QueueEntry, all: &str) -> String {
+    queue.groups.as_ref().map_or(all.into(), |groups| or_null(Some(groups.join(","))))
+}
+
+/// A node's address, or else its name.
+pub fn address(node: &NodeEntry) -> String {
+    node.address.map_or_else(|| node.name.clone(), |address| address.to_string())
 }
 
 /// A node's state, in full and in short.

@@ -7,8 +7,9 @@ use crate::{server, words};
 use nix::libc::SIGWINCH;
 use queue_api::client::Client;
 use queue_api::variables::{self, Inside};
-use queue_api::{Action, Exit, Launch, Request, Response, State, frame};
+use queue_api::{Action, Exit, Launch, Request, Response, State, StepEntry, frame};
 use std::os::unix::net::UnixStream;
+
 use std::time::{Duration, Instant};
 
 /// A job that starts within this time is not said to wait.
@@ -71,8 +72,16 @@ impl Allocation {
         if deadline.is_none() {
             plan.inform(&format!("job {job} has been allocated resources"));
         }
-        plan.draft.set(variables::of_task(&placement, &spec, &plan.draft.launch, None, None, None));
+
+        plan.draft.set(variables::of_task(&placement, &spec, &plan.draft.launch, None, None, None, None));
         Ok((Allocation { stream }, Inside { placement, name: spec.name, node: None }))
+    }
+
+    /// Tells the server of steps. If it is gone, they stay unrecorded.
+    pub fn tell(&self, news: Vec<StepEntry>) {
+        if !news.is_empty() {
+            let _ = frame::write(&self.stream, &Request::Steps(news));
+        }
     }
 
     /// Ends the job, and returns the command's exit status. If the queue has ended it first, that is told.

@@ -32,9 +32,9 @@ pub fn of_part(plan: &Plan, inside: &Inside, step: u32, parts: &[Part], place: u
         all.set("SLURM_STEP_NUM_NODES SLURM_NNODES", parts.len());
         all.set("SLURM_STEP_NUM_TASKS SLURM_NTASKS SLURM_NPROCS", ranks);
         all.set("SLURM_STEP_TASKS_PER_NODE SLURM_TASKS_PER_NODE", counts);
-        all.set("SLURM_NODEID", place);
-        all.set("SLURMD_NODENAME", &share.node);
-        all.set("SLURM_CPUS_ON_NODE", share.cpus);
+        all.set_slurm_node(place, share);
+        all.set("SLURM_UMASK", format!("{:04o}", plan.draft.launch.umask));
+        all.set_some("SLURM_LAUNCH_NODE_IPADDR", inside.placement.address);
         all.set("SLURM_GTIDS", Vec::from_iter(parts[place].ranks.iter().map(u32::to_string)).join(","));
         all.set_some("SLURM_CPUS_PER_TASK", plan.draft.spec.resources.cpus_per_rank);
     }

@@ -8,7 +8,7 @@ const MAX_OVERCOMMIT: u32 = 512;
 
 /// What a step asks for. What it leaves open is as in the job.
 #[derive(Debug, Clone, Default)]
-pub struct Wishes {
+pub struct Demand {
     pub needs: Resources,
     pub is_cyclic: bool,
     pub may_overcommit: bool,
@@ -32,8 +32,8 @@ fn names(word: &str, node: &str) -> bool {
 
 /// The parts of a step, in the order of the job's nodes. `taken` has the CPUs of each share that other steps use: free ones are
 /// preferred.
-pub fn lay_out(shares: &[Share], wishes: &Wishes, taken: &[u32]) -> Result<Vec<Part>, String> {
-    let needs = &wishes.needs;
+pub fn lay_out(shares: &[Share], demand: &Demand, taken: &[u32]) -> Result<Vec<Part>, String> {
+    let needs = &demand.needs;
     if let Some(stranger) = needs.on.iter().find(|word| !shares.iter().any(|share| names(word, &share.node)))
     {
         return Err(format!("{stranger} is no node of the job"));
@@ -41,7 +41,7 @@ pub fn lay_out(shares: &[Share], wishes: &Wishes, taken: &[u32]) -> Result<Vec<P
     let is_in = |list: &[String], at: usize| list.iter().any(|word| names(word, &shares[at].node));
     let is_allowed =
         |at: &usize| (needs.on.is_empty() || is_in(&needs.on, *at)) && !is_in(&needs.not_on, *at);
-    let mut nodes = Vec::from_iter((wishes.first_node..shares.len()).filter(is_allowed));
+    let mut nodes = Vec::from_iter((demand.first_node..shares.len()).filter(is_allowed));
     let (least, most) = needs.nodes.unwrap_or((1, u32::MAX));
     if nodes.len() < least as usize {
         return Err(format!("the step needs {least} of the job's nodes, and can have {}", nodes.len()));
@@ -55,7 +55,7 @@ pub fn lay_out(shares: &[Share], wishes: &Wishes, taken: &[u32]) -> Result<Vec<P
     nodes.truncate(count as usize);
     nodes.sort_unstable();
 
-    let factor = if wishes.may_overcommit { MAX_OVERCOMMIT } else { 1 };
+    let factor = if demand.may_overcommit { MAX_OVERCOMMIT } else { 1 };
     let room = |at: usize| {
         (shares[at].cpus.saturating_mul(factor) / width).min(needs.ranks_per_node.unwrap_or(u32::MAX))
     };
@@ -79,7 +79,7 @@ pub fn lay_out(shares: &[Share], wishes: &Wishes, taken: &[u32]) -> Result<Vec<P
             best.into_iter().for_each(|place| counts[place] += 1);
         }
     }
-    Ok(numbered(&nodes, &counts, width, wishes.is_cyclic))
+    Ok(numbered(&nodes, &counts, width, demand.is_cyclic))
 }
 
 fn numbered(nodes: &[usize], counts: &[u32], width: u32, is_cyclic: bool) -> Vec<Part> {
@@ -115,8 +115,8 @@ mod tests {
             (srun::SRUN.read(words.split(' ').map(Into::into)).expect("read"), Default::default());
         job::apply(&line, &mut draft).expect("applied");
         let (is_cyclic, may_overcommit) = (line.has("distribution"), line.has("overcommit"));
-        let wishes = Wishes { needs: draft.spec.resources, is_cyclic, may_overcommit, first_node: 0 };
-        let parts = lay_out(&shares(&[(2, 4), (1, 2)]), &wishes, taken)?;
+        let demand = Demand { needs: draft.spec.resources, is_cyclic, may_overcommit, first_node: 0 };
+        let parts = lay_out(&shares(&[(2, 4), (1, 2)]), &demand, taken)?;
         Ok(Vec::from_iter(parts.iter().map(|part| format!("n{}{:?}", part.share + 1, part.ranks))).join(" "))
     }
 
@@ -153,7 +153,7 @@ mod tests {
             is_cyclic: bool,
         ) {
             let needs = Resources { ranks, nodes: nodes.map(|n| (n, n)), ranks_per_node, cpus_per_rank, ..Resources::default() };
-            if let Ok(parts) = lay_out(&shares(&figures), &Wishes { needs, is_cyclic, ..Wishes::default() }, &taken) {
+            if let Ok(parts) = lay_out(&shares(&figures), &Demand { needs, is_cyclic, ..Demand::default() }, &taken) {
                 let mut all = Vec::from_iter(parts.iter().flat_map(|part| part.ranks.clone()));
                 all.sort_unstable();
                 prop_assert!(all.iter().copied().eq(0..ranks.unwrap_or(all.len() as u32)));

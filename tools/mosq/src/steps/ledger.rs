@@ -1,17 +1,17 @@
-//! The steps that a job's script has started, in a file of its `TMPDIR`.
+//! The steps that a job's script has started, in a file of its scratch folder.
 //!
 //! It gives each step its number, and lets steps that run side by side take different CPUs. The file is open and locked only for a
 //! moment, so that it does not tie the job to its node. If it cannot be used, each step is the first one.
 
-use super::layout::{self, Part, Wishes};
+use super::layout::{self, Demand, Part};
 use nix::fcntl::{Flock, FlockArg};
-use nix::unistd::{Pid, getuid};
+use nix::unistd::Pid;
 use queue_api::Share;
 use serde::{Deserialize, Serialize};
-use std::fs::{self, File};
+use std::fs::File;
 use std::io::Read;
-use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt};
-use std::path::PathBuf;
+use std::os::unix::fs::{FileExt, OpenOptionsExt};
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 /// How often a step that waits for CPUs looks again.
@@ -25,22 +25,28 @@ struct Contents {
 }
 
 pub struct Ledger {
-    path: PathBuf,
+    path: Option<PathBuf>,
+    /// The least number that a step gets.
+    first: u32,
     is_entered: bool,
 }
 
 impl Ledger {
-    /// That of the task with this own number.
-    pub fn of(number: u64) -> Ledger {
-        Ledger { path: std::env::temp_dir().join(format!(".mosq-steps-{number}")), is_entered: false }
+    /// That in a scratch folder. `outer`: the step in which the caller runs, which may be in another ledger.
+    pub fn new(folder: Option<&Path>, outer: Option<u32>) -> Ledger {
+        let first = outer.map_or(0, |id| id.saturating_add(1));
+        Ledger { path: folder.map(|folder| folder.join(".mosq-steps")), first, is_entered: false }
     }
 
     fn open(&self) -> Option<Flock<File>> {
-        let flags = nix::libc::O_NOFOLLOW | nix::libc::O_CREAT;
-        let file =
-            File::options().read(true).write(true).mode(0o600).custom_flags(flags).open(&self.path).ok()?;
-        // `TMPDIR` may be everybody's.
-        file.metadata().ok().filter(|it| it.is_file() && it.uid() == getuid().as_raw() && it.nlink() == 1)?;
+        let file = File::options()
+            .read(true)
+            .write(true)
+            .create(true)
+            .truncate(false)
+            .mode(0o600)
+            .open(self.path.as_ref()?)
+            .ok()?;
         Flock::lock(file, FlockArg::LockExclusive).ok()
     }
 
@@ -60,7 +66,7 @@ impl Ledger {
     pub fn enter(
         &mut self,
         shares: &[Share],
-        wishes: &Wishes,
+        demand: &Demand,
         waits: bool,
     ) -> Result<(u32, Vec<Part>), String> {
         loop {
@@ -68,7 +74,7 @@ impl Ledger {
                 let of_share =
                     |share| contents.running.iter().filter(|it| it.1 == share).map(|it| it.2).sum();
                 let taken: Vec<u32> = (0..shares.len()).map(of_share).collect();
-                let parts = layout::lay_out(shares, wishes, &taken)?;
+                let parts = layout::lay_out(shares, demand, &taken)?;
                 let is_free = |part: &Part| {
                     taken[part.share] == 0 || taken[part.share] + part.cpus <= shares[part.share].cpus
                 };
@@ -76,8 +82,9 @@ impl Ledger {
                     return Ok(None);
                 }
                 contents.running.extend(parts.iter().map(|part| (std::process::id(), part.share, part.cpus)));
-                contents.next += 1;
-                Ok::<_, String>(Some((contents.next - 1, parts)))
+                let id = contents.next.max(self.first);
+                contents.next = id.saturating_add(1);
+                Ok::<_, String>(Some((id, parts)))
             });
             if let Some(step) = entered? {
                 self.is_entered = true;
@@ -85,11 +92,6 @@ impl Ledger {
             }
             std::thread::sleep(PERIOD);
         }
-    }
-
-    /// Removes the file, at the end of a job that has no `TMPDIR` of its own.
-    pub fn remove(self) {
-        let _ = fs::remove_file(&self.path);
     }
 }
 

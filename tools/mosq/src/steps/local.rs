@@ -1,13 +1,14 @@
 //! Ranks that are the command's own children.
 
-use super::Plan;
 use super::events::{Event, Events};
 use super::streams::{CHUNK, Feed, Sink};
+use super::{Plan, own_pid};
 use crate::draft::name_of;
 use nix::libc::{SIGHUP, SIGTERM};
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
+use queue_api::variables::OWN_PID;
 use queue_api::{Exit, Text};
 use std::ffi::OsStr;
 use std::fs::File;
@@ -17,6 +18,7 @@ use std::os::unix::ffi::OsStrExt;
 use std::os::unix::process::{CommandExt, ExitStatusExt};
 use std::process::{Child, Command, Stdio};
 use std::sync::mpsc::Sender;
+use std::time::{Duration, Instant};
 
 /// How often a rank is looked for whose pipes are silent, ms. Its own children may keep them open after its end.
 const PERIOD_MS: u8 = 200;
@@ -28,23 +30,25 @@ pub struct Local {
     shares_group: bool,
 }
 
-fn command<'a>(plan: &Plan, environment: impl Iterator<Item = &'a Text>) -> Command {
-    let mut command = Command::new(plan.command[0].os());
+fn command<'a>(plan: &Plan, environment: impl Iterator<Item = &'a Text> + Clone) -> Command {
+    let (mut command, arguments) = match environment.clone().any(|pair| pair.0 == OWN_PID.as_bytes()) {
+        true => (own_pid::command(), &plan.command[..]),
+        false => (Command::new(plan.command[0].os()), &plan.command[1..]),
+    };
     let variable = |pair: &'a Text| {
         Some((OsStr::from_bytes(name_of(pair)), OsStr::from_bytes(pair.0.get(name_of(pair).len() + 1..)?)))
     };
-    command.args(plan.command[1..].iter().map(Text::os)).env_clear().envs(environment.filter_map(variable));
+    command.args(arguments.iter().map(Text::os)).env_clear().envs(environment.filter_map(variable));
     if plan.draft.launch.folder != plan.draft.launch.submit_folder {
         command.current_dir(plan.draft.launch.folder.path());
     }
     command
 }
 
-/// The exit and the message for a program that cannot be started. The statuses are a shell's.
+/// The exit and the message for a program that cannot be started.
 pub fn not_started(plan: &Plan, error: &io::Error) -> (Exit, String) {
-    let status = if error.kind() == io::ErrorKind::NotFound { 127 } else { 126 };
     (
-        Exit::Code(status),
+        Exit::Code(own_pid::status_of(error)),
         format!("{} cannot be started in {}: {error}", plan.command[0], plan.draft.launch.folder),
     )
 }
@@ -54,7 +58,7 @@ impl Local {
     pub fn start<'a>(
         plan: &Plan,
         rank: u32,
-        environment: impl Iterator<Item = &'a Text>,
+        environment: impl Iterator<Item = &'a Text> + Clone,
         stdin: Stdio,
         sinks: [Sink; 2],
         events: &Sender<Event>,
@@ -120,7 +124,8 @@ fn watch(mut child: Child, rank: u32, sinks: Vec<Sink>, events: Sender<Event>) {
 }
 
 /// Runs the plan's command with the caller's streams, and waits for it. It is hung up on if the allocation ends first.
-pub fn attend(plan: &Plan, events: &Events) -> Exit {
+/// `meanwhile` is called several times a second.
+pub fn attend(plan: &Plan, events: &Events, mut meanwhile: impl FnMut()) -> Exit {
     let child = match command(plan, plan.draft.launch.environment.iter()).spawn() {
         Ok(child) => child,
         Err(error) => {
@@ -132,7 +137,9 @@ pub fn attend(plan: &Plan, events: &Events) -> Exit {
     let local = Local { pid: child.id() as i32, shares_group: true };
     watch(child, 0, Vec::new(), events.sender.clone());
     loop {
-        match events.next(None) {
+        let event = events.next(Some(Instant::now() + Duration::from_millis(PERIOD_MS.into())));
+        meanwhile();
+        match event {
             Some(Event::Ended(_, exit)) => return exit,
             // An interactive shell ignores SIGTERM.
             Some(Event::Signal { number: SIGTERM, .. }) => local.signal(SIGHUP, false),

@@ -11,19 +11,22 @@ mod events;
 mod layout;
 mod ledger;
 mod local;
+pub mod own_pid;
 mod remote;
 mod step;
 mod streams;
 mod terminal;
 
+use crate::clock;
 use crate::draft::Draft;
 use crate::stop::{Ending, Stop, tell};
 use allocation::Allocation;
 use events::Events;
-use layout::Wishes;
+use layout::{Demand, Part};
 use ledger::Ledger;
-use queue_api::variables::Inside;
-use queue_api::{Exit, Resources, Text};
+use queue_api::variables::{Inside, Variables};
+use queue_api::{Exit, Resources, StepEntry, Text, journal};
+use std::os::unix::fs::PermissionsExt;
 use std::path::PathBuf;
 
 /// Who gets the command's standard input.
@@ -90,12 +93,12 @@ impl Plan {
         tell(format!("{}: error: {text}", self.tool));
     }
 
-    fn wishes(&self, needs: &Resources) -> Wishes {
+    fn demand(&self, needs: &Resources) -> Demand {
         let mut needs = needs.clone();
         if self.is_single {
             (needs.ranks, needs.nodes) = (Some(1), None);
         }
-        Wishes {
+        Demand {
             needs,
             is_cyclic: self.is_cyclic,
             may_overcommit: self.may_overcommit,
@@ -116,43 +119,77 @@ fn impossible(plan: &Plan, job: u64, why: &str) -> Stop {
     }
 }
 
+/// Runs a step, and has its start and its end recorded.
+fn run_recorded(
+    plan: &Plan,
+    inside: &Inside,
+    id: u32,
+    parts: &[Part],
+    events: &Events,
+    record: impl Fn(&StepEntry),
+) -> Result<Exit, Stop> {
+    let mut entry = StepEntry {
+        id,
+        name: plan.draft.spec.name.clone(),
+        node_list: crate::server::sorted_list(
+            parts.iter().map(|part| inside.placement.shares[part.share].node.as_str()),
+        ),
+        nodes: parts.len() as u32,
+        ranks: parts.iter().map(|part| part.ranks.len() as u32).sum(),
+        cpus: parts.iter().map(|part| part.cpus).sum(),
+        started_ms: clock::now_ms(),
+        end: None,
+    };
+    record(&entry);
+    let exit = step::run(plan, inside, id, parts, events);
+    entry.end = Some((clock::now_ms(), *exit.as_ref().unwrap_or(&Exit::Code(1))));
+    record(&entry);
+    exit
+}
+
 /// Runs a step in the enclosing job.
 pub fn inside(plan: &Plan, inside: &Inside) -> Ending {
-    let (placement, wishes) = (&inside.placement, plan.wishes(&plan.draft.spec.resources));
+    let (placement, demand) = (&inside.placement, plan.demand(&plan.draft.spec.resources));
+    let folder = std::env::var_os(journal::FOLDER).map(PathBuf::from);
+    let outer = std::env::var("MOSQ_STEP").ok().and_then(|id| id.parse().ok());
     // A step in a step would wait for ever for the CPUs of the outer one.
-    let waits = wishes.needs.exclusive && std::env::var_os("MOSQ_STEP").is_none();
-    let mut ledger = Ledger::of(placement.number);
+    let waits = demand.needs.exclusive && outer.is_none();
+    let mut ledger = Ledger::new(folder.as_deref(), outer);
     let (id, layout) = ledger
-        .enter(&placement.shares, &wishes, waits)
+        .enter(&placement.shares, &demand, waits)
         .map_err(|why| impossible(plan, placement.number, &why))?;
-    Ok(step::run(plan, inside, id, &layout, &Events::new()?)?.status())
+    // A step that cannot be recorded still runs.
+    let record = |entry: &StepEntry| folder.iter().for_each(|folder| _ = journal::append(folder, entry));
+    Ok(run_recorded(plan, inside, id, &layout, &Events::new()?, record)?.status())
 }
 
 /// Waits for an allocation, and runs one step on all of it.
 pub fn as_new_job(plan: Plan) -> Ending {
-    with_allocation(plan, |plan, inside, events| {
-        let wishes = plan.wishes(&Resources {
+    with_allocation(plan, |plan, allocation, inside, events| {
+        let demand = plan.demand(&Resources {
             cpus_per_rank: plan.draft.spec.resources.cpus_per_rank,
             ..Resources::default()
         });
-        let layout = layout::lay_out(&inside.placement.shares, &wishes, &[]);
-        step::run(
-            plan,
-            inside,
-            0,
-            &layout.map_err(|why| impossible(plan, inside.placement.number, &why))?,
-            events,
-        )
+        let parts = layout::lay_out(&inside.placement.shares, &demand, &[])
+            .map_err(|why| impossible(plan, inside.placement.number, &why))?;
+        run_recorded(plan, inside, 0, &parts, events, |entry| allocation.tell(vec![entry.clone()]))
     })
 }
 
 /// Waits for an allocation, and runs the command here with its variables.
-pub fn here_with_allocation(plan: Plan) -> Ending {
-    with_allocation(plan, |plan, inside, events| {
+pub fn here_with_allocation(mut plan: Plan) -> Ending {
+    let scratch =
+        tempfile::Builder::new().prefix("mosq-").permissions(PermissionsExt::from_mode(0o700)).tempdir();
+    let scratch =
+        scratch.map_err(|error| Stop::Usage(format!("no temporary folder can be made: {error}")))?;
+    let (mut variable, uid, mut offset) = (Variables::default(), nix::unistd::getuid().as_raw(), 0);
+    variable.set_bytes(journal::FOLDER, &scratch.path().to_path_buf().into());
+    plan.draft.set(variable.0);
+    with_allocation(plan, |plan, allocation, inside, events| {
         let job = inside.placement.number;
         plan.inform(&format!("Granted job allocation {job}"));
-        let exit = local::attend(plan, events);
-        Ledger::of(job).remove();
+        let exit =
+            local::attend(plan, events, || allocation.tell(journal::read(scratch.path(), uid, &mut offset)));
         plan.inform(&format!("Relinquishing job allocation {job}"));
         Ok(exit)
     })
@@ -160,11 +197,11 @@ pub fn here_with_allocation(plan: Plan) -> Ending {
 
 fn with_allocation(
     mut plan: Plan,
-    work: impl FnOnce(&Plan, &Inside, &Events) -> Result<Exit, Stop>,
+    work: impl FnOnce(&Plan, &Allocation, &Inside, &Events) -> Result<Exit, Stop>,
 ) -> Ending {
     let events = Events::new()?;
     let (allocation, inside) = Allocation::wait(&mut plan, &events)?;
-    let exit = work(&plan, &inside, &events);
+    let exit = work(&plan, &allocation, &inside, &events);
     let status = allocation.finish(&plan, *exit.as_ref().unwrap_or(&Exit::Code(1)), &events);
     exit.map(|_| status)
 }

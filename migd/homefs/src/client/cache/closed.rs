@@ -1,8 +1,7 @@
-//! Files and folders that stay open at home after their close, or that home has opened ahead. The same user's next open takes one.
+//! Files and folders that stay open at home after their close, or that home has prefetched. The same user's next open takes one.
 //!
 //! Each ends with the lease on its attributes or contents. Only files that were read, and never locked, are kept.
 
-use crate::client::open_files::Opener;
 use crate::proto::Opened;
 use crate::proto::fuse::InHeader;
 use std::collections::BTreeMap;
@@ -11,8 +10,11 @@ use std::time::{Duration, Instant};
 /// The time for which a file is kept. Until then, home's file system cannot be unmounted.
 pub const KEPT_FOR: Duration = Duration::from_secs(30);
 const MOST_FILES: usize = 16_384;
-/// Most bytes of contents that have come ahead.
+/// Most bytes of prefetched contents.
 const MOST_BYTES: usize = 64 << 20;
+
+/// The opens that a handle may serve: the user and the group, and those flags that make a difference at home.
+pub type Opener = ((u32, u32), u32);
 
 /// The opener of a request with these flags.
 pub fn opener_of(header: &InHeader, flags: u32) -> Opener {

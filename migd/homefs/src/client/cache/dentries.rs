@@ -1,12 +1,13 @@
 //! Has the kernel drop the names that it remembers, and the pages of open files, when their leases have ended.
 //!
-//! The kernel can do that only while nobody holds the folder, and a guest that holds one may be waiting for home. So a thread of its own tells
-//! the kernel. Whoever is about to give a guest news takes a *ticket*, and waits until all names before it are dropped.
+//! The kernel can do that only while nobody holds the folder, and a guest that holds one may be waiting for home. So a thread of
+//! its own tells the kernel. Whoever is about to give a guest news takes a *ticket*, and waits until all names before it are
+//! dropped.
 
-use super::board::{Boards, Closure};
-use crate::client::chores::Chores;
+use super::stat_cache::{Closure, StatCaches};
 use crate::client::device::Device;
 use crate::client::tree::Tree;
+use crate::client::worker::Worker;
 use crate::proto::fuse::{InHeader, InvalEntryOut, InvalInodeOut, notify};
 use foldhash::HashMap;
 use linux::proc::{self, status::Stat};
@@ -34,7 +35,7 @@ struct Answered {
 
 pub struct Dentries {
     device: Arc<Device>,
-    boards: Arc<Boards>,
+    stat_caches: Arc<StatCaches>,
     tree: Arc<Tree>,
     /// The kernel can be told to drop a name.
     is_able: AtomicBool,
@@ -43,13 +44,13 @@ pub struct Dentries {
     made: AtomicU64,
     answered: Mutex<HashMap<i32, Answered>>,
     changed: Condvar,
-    worker: Chores,
+    worker: Worker,
 }
 
 impl Dentries {
-    pub fn new(device: Arc<Device>, boards: Arc<Boards>, tree: Arc<Tree>) -> Dentries {
+    pub fn new(device: Arc<Device>, stat_caches: Arc<StatCaches>, tree: Arc<Tree>) -> Dentries {
         let (is_able, ordered, made, answered, changed, worker) = Default::default();
-        Dentries { device, boards, tree, is_able, ordered, made, answered, changed, worker }
+        Dentries { device, stat_caches, tree, is_able, ordered, made, answered, changed, worker }
     }
 
     pub fn set_able(&self, is_able: bool) {
@@ -81,7 +82,7 @@ impl Dentries {
     }
 
     /// Has the kernel drop these names and the pages of these files, and learn the lengths of the `mapped` ones. A guest that uses the
-    /// board makes no request that could wait, so the board is closed meanwhile.
+    /// stat cache makes no request that could wait, so the stat cache is closed meanwhile.
     pub fn expire(self: &Arc<Self>, mut names: Vec<(u64, Vec<u8>)>, files: Vec<u64>, mapped: Vec<u64>) {
         names.retain(|_| self.is_able());
         if names.is_empty() && files.is_empty() && mapped.is_empty() {
@@ -90,7 +91,7 @@ impl Dentries {
         let answered = self.answered.lock();
         let late = answered.iter().filter(|(_, last)| names.contains(&last.place));
         let late: Vec<(i32, u64, Instant)> = late.map(|(tid, last)| (*tid, last.unique, last.at)).collect();
-        self.boards.set(Closure::Names, true);
+        self.stat_caches.set(Closure::Names, true);
         let (ticket, dentries) = (self.ordered.fetch_add(1, SeqCst) + 1, Arc::clone(self));
         // Without the thread, each wait is in vain.
         self.worker.soon(move || {
@@ -125,7 +126,7 @@ impl Dentries {
     fn pass(&self, ticket: u64) {
         let _answered = self.answered.lock();
         self.made.fetch_max(ticket, SeqCst);
-        self.boards.set(Closure::Names, !self.is_settled(self.ticket()));
+        self.stat_caches.set(Closure::Names, !self.is_settled(self.ticket()));
         self.changed.notify_all();
     }
 

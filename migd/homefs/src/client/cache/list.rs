@@ -3,6 +3,7 @@
 use crate::lease::{Object, Part};
 use crate::proto::fuse::Dirent;
 use foldhash::HashSet;
+use std::sync::Arc;
 
 pub struct List {
     /// The entries, as in the replies to READDIR.
@@ -32,6 +33,40 @@ impl List {
             && !name.starts_with(b".")
             && !self.names.contains(&Part::Attributes)
             && !self.names.contains(&part_of(name))
+    }
+}
+
+/// A place in a list. A reader keeps the list with which it has begun: where the file system finds a position by counting entries,
+/// one that went on in a changed folder would miss some.
+pub struct Cursor {
+    list: Arc<List>,
+    /// The position at which the last request has ended, and its place in the entries.
+    next: (i64, usize),
+}
+
+impl Cursor {
+    pub fn new(list: Arc<List>) -> Cursor {
+        Cursor { list, next: (0, 0) }
+    }
+
+    /// The entries from a position on, as far as they fit. `None`: the list has no such position.
+    pub fn read(&mut self, position: i64, size: usize) -> Option<Vec<u8>> {
+        let entries = &self.list.entries;
+        if self.next.0 != position {
+            let mut end = 0;
+            Dirent::all(entries)
+                .inspect(|entry| end += entry.size())
+                .find(|entry| entry.head.off as i64 == position)?;
+            self.next = (position, end);
+        }
+        let start = self.next.1;
+        for entry in Dirent::all(&entries[start..]) {
+            if self.next.1 + entry.size() > start + size {
+                break;
+            }
+            self.next = (entry.head.off as i64, self.next.1 + entry.size());
+        }
+        Some(entries[start..self.next.1].to_vec())
     }
 }
 

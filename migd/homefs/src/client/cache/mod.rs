@@ -4,35 +4,36 @@
 //! |---|---|
 //! | `state` | the facts and the nodes that they are about, without I/O |
 //! | `dentries` | the names that the kernel remembers |
-//! | `board` | the attributes that guests read without a request |
+//! | `stat_cache` | the attributes that guests read without a request |
 //! | `closed` | files that stay open at home for the next open |
-//! | `list`, `ahead` | the lists of folders, and the one rule for reading ahead |
+//! | `list`, `prefetch` | the lists of folders, and the rule for prefetching |
 //! | `recent` | what home has just found and cannot lease |
 
-mod ahead;
-mod board;
 mod closed;
 mod dentries;
 mod list;
+mod misses;
+mod prefetch;
 mod recent;
+mod stat_cache;
 mod state;
 
-pub use self::board::{Boards, Closure};
-pub use self::closed::{KEPT_FOR, opener_of};
+pub use self::closed::{KEPT_FOR, Opener, opener_of};
 pub use self::dentries::Dentries;
-pub use self::list::List;
+pub use self::list::{Cursor, List};
+pub use self::stat_cache::{Closure, StatCaches};
 
-use self::ahead::Kind;
+use self::misses::Kind;
 use self::state::{Effects, Question, State};
-use super::chores::Chores;
 use super::device::Device;
-use super::open_files::Opener;
+use super::worker::Worker;
+
 use super::pending::{Home, Waiter};
 use super::tree::Tree;
 use crate::lease::{Lease, Object};
 use crate::proto::fuse::{Answer, EntryOut, InHeader, Request, op};
 use crate::proto::{Entry, MOST_ITEMS, Opened, Reply, Stat, ToHome, Version, Walk};
-use linux::stat_board::Board;
+use linux::stat_cache::StatCache;
 use parking_lot::Mutex;
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -44,24 +45,24 @@ pub const NAME_SECONDS: u64 = 1 << 20;
 pub struct Cache {
     state: Mutex<State>,
     pub dentries: Arc<Dentries>,
-    pub boards: Arc<Boards>,
+    pub stat_caches: Arc<StatCaches>,
     home: Arc<Home>,
     tree: Arc<Tree>,
     /// Gives nodes and handles back. A send may wait, which the thread that reads the link must not.
-    returns: Chores,
+    returns: Worker,
 }
 
 impl Cache {
     pub fn new(device: Arc<Device>, home: Arc<Home>, tree: Arc<Tree>) -> Cache {
-        let boards = Arc::<Boards>::default();
-        let dentries = Arc::new(Dentries::new(device, Arc::clone(&boards), Arc::clone(&tree)));
+        let stat_caches = Arc::<StatCaches>::default();
+        let dentries = Arc::new(Dentries::new(device, Arc::clone(&stat_caches), Arc::clone(&tree)));
         Cache {
-            state: Mutex::new(State::new(Arc::clone(&boards))),
+            state: Mutex::new(State::new(Arc::clone(&stat_caches))),
             dentries,
-            boards,
+            stat_caches,
             home,
             tree,
-            returns: Chores::default(),
+            returns: Worker::default(),
         }
     }
 
@@ -87,7 +88,7 @@ impl Cache {
         self.returns.soon(move || home.mention(&message));
     }
 
-    /// Notes a word of home's.
+    /// Notes that a message has come from home.
     pub fn hear(&self) {
         self.change(State::end_recent);
     }
@@ -158,7 +159,7 @@ impl Cache {
         self.apply(Effects { closed, ..Effects::default() });
     }
 
-    /// Gives back the nodes that came ahead, and that the kernel has never got.
+    /// Gives back the prefetched nodes that the kernel has never got.
     pub fn forget_unused(&self) {
         self.change(State::forget_unused);
     }
@@ -182,16 +183,16 @@ impl Cache {
         self.state.lock().take_stat(thread, node)
     }
 
-    /// Whether the attributes of a node are leased. The board shows them then.
+    /// Whether the attributes of a node are leased. The stat cache shows them then.
     pub fn show(&self, node: u64) -> bool {
         self.state.lock().show(node)
     }
 
-    /// Puts up a board, unless there is one, and shows all attributes there.
-    pub fn put_up(&self, board: Board) -> Arc<Board> {
-        let (state, board) = (self.state.lock(), self.boards.put_up(board));
+    /// Makes a stat cache, unless there is one, and shows all attributes there.
+    pub fn put_up(&self, stat_cache: StatCache) -> Arc<StatCache> {
+        let (state, stat_cache) = (self.state.lock(), self.stat_caches.put_up(stat_cache));
         state.show_all();
-        board
+        stat_cache
     }
 
     /// The reply that home has given to such a request before.
@@ -211,7 +212,7 @@ impl Cache {
     pub fn miss_name(&self, lookup: &InHeader, opens: bool) -> (bool, Vec<Walk>) {
         self.change(|state| {
             let (wants_list, walks) =
-                ahead::miss(state, lookup.nodeid, if opens { Kind::Open } else { Kind::LookUp });
+                prefetch::miss(state, lookup.nodeid, if opens { Kind::Open } else { Kind::LookUp });
             // Home finds these one after the other, and a guest may use them in any order.
             if !wants_list && walks.is_empty() {
                 state.expect_recent(lookup.pid);
@@ -224,7 +225,7 @@ impl Cache {
     pub fn miss_open(&self, node: u64) -> Vec<Walk> {
         let mut state = self.state.lock();
         let folder = state.node(node).and_then(|node| Some(node.names.first()?.0));
-        folder.map(|folder| ahead::miss(&mut state, folder, Kind::Open).1).unwrap_or_default()
+        folder.map(|folder| prefetch::miss(&mut state, folder, Kind::Open).1).unwrap_or_default()
     }
 
     /// Whether a file's contents are known to have this version.

@@ -1,7 +1,7 @@
-//! The facts of home's last word that have no lease, as on NFS.
+//! The facts of home's last reply that have no lease, as on NFS.
 //!
-//! These facts let a thread walk the rest of its path, and end its stat(2), without a further question. Each serves once, and only if home has
-//! said nothing else since the question: no guest can have learned of a later change then.
+//! These facts let a thread walk the rest of its path, and end its stat(2), without a further question. Each serves once, and only
+//! if home has said nothing else since the question: no guest can have learned of a later change then.
 
 use crate::proto::Stat;
 use std::time::{Duration, Instant};

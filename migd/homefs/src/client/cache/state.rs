@@ -3,12 +3,12 @@
 //! Home counts a look-up of a node each time that it names the node. The host gives all of them back at once, when neither the kernel
 //! nor a name here has the node. Home then ends the node's leases without a recall, so its facts go too.
 
-use super::ahead::{Credit, Kind, Misses};
-use super::board::Boards;
-use super::closed::{Closed, opener_of};
+use super::closed::{Closed, Opener, opener_of};
 use super::list::List;
+use super::misses::{Credit, Kind, Misses};
 use super::recent::Recent;
-use crate::client::open_files::Opener;
+use super::stat_cache::StatCaches;
+
 use crate::lease::{Holder, Lease, Object, Part};
 use crate::proto::fuse::{Answer, InHeader, ROOT_ID, Request, op};
 use crate::proto::{Entry, Fact, Opened, Outcome, Reply, Stat, Version};
@@ -93,18 +93,18 @@ pub struct State {
     pub credit: Credit,
     /// The files that have changed since a move opened them.
     pub changed: BTreeSet<u64>,
-    boards: Arc<Boards>,
+    stat_caches: Arc<StatCaches>,
     /// Nodes that may have lost their last use.
     released: Vec<u64>,
     effects: Effects,
 }
 
 impl State {
-    pub fn new(boards: Arc<Boards>) -> State {
+    pub fn new(stat_caches: Arc<StatCaches>) -> State {
         let nodes =
             HashMap::from_iter([(ROOT_ID, Node { uses: u64::MAX / 2, is_folder: true, ..Node::default() })]);
         let (holder, closed, recent, credit, changed, released, effects) = Default::default();
-        State { holder, nodes, closed, recent, credit, changed, boards, released, effects }
+        State { holder, nodes, closed, recent, credit, changed, stat_caches, released, effects }
     }
 
     pub fn node(&self, node: u64) -> Option<&Node> {
@@ -227,7 +227,7 @@ impl State {
     }
 
     pub fn show(&self, node: u64) -> bool {
-        self.stat(node).inspect(|stat| self.boards.show(stat)).is_some()
+        self.stat(node).inspect(|stat| self.stat_caches.show(stat)).is_some()
     }
 
     pub fn show_all(&self) {
@@ -236,13 +236,13 @@ impl State {
 
     pub fn begin_write(&mut self, node: u64) {
         self.end_recent();
-        self.stat(node).inspect(|stat| self.boards.hide(stat));
+        self.stat(node).inspect(|stat| self.stat_caches.hide(stat));
         self.holder.begin_write(node);
     }
 
     /// Takes the recalls and facts of a reply, and counts its entries as the kernel's. Returns the lease under which it may be repeated.
     pub fn accept(&mut self, reply: &mut Reply, request: &InHeader) -> Option<Lease> {
-        let is_next_word = self.recent.as_ref().is_some_and(|recent| recent.is_for(request.pid));
+        let is_next_reply = self.recent.as_ref().is_some_and(|recent| recent.is_for(request.pid));
         self.recall_all(&reply.recalls);
         match &reply.result {
             Ok(Outcome::Entry(entry) | Outcome::FixedEntry(entry) | Outcome::Created(entry, _)) => {
@@ -295,7 +295,7 @@ impl State {
             }
         }
         self.recent = Some(recent);
-        if !is_next_word {
+        if !is_next_reply {
             self.end_recent();
         }
         repeatable
@@ -319,11 +319,11 @@ impl State {
 
     fn accept_stat(&mut self, lease: Lease, stat: Stat) {
         let old = self.holder.accept(lease).stat.replace(Box::new(stat));
-        old.inspect(|old| self.boards.hide(old));
+        old.inspect(|old| self.stat_caches.hide(old));
         self.show(lease.object.node);
     }
 
-    /// Takes a word of home's with these recalls.
+    /// Applies the recalls of a message from home.
     pub fn recall_all(&mut self, objects: &[Object]) {
         self.end_recent();
         objects.iter().for_each(|object| self.recall(*object));
@@ -368,7 +368,7 @@ impl State {
         if matches!(object.part, Part::Name(_)) {
             return;
         }
-        facts.stat.inspect(|stat| self.boards.hide(stat));
+        facts.stat.inspect(|stat| self.stat_caches.hide(stat));
         self.effects.closed.extend(self.closed.take_all_of(node));
         let Some(known) = self.nodes.get_mut(&node).filter(|_| object.part == Part::Attributes) else {
             return;

@@ -1,7 +1,7 @@
 //! Bytes of home's files that stay on this host's disk, for all later guests of the same user and home.
 //!
 //! A copy is never trusted: home confirms a hash of the bytes of each read (`copies.rs`). So a copy may have holes,
-//! old bytes or those of a torn write, and shepherds share it without a word. They agree only on the room that is used.
+//! old bytes or those of a torn write, and shepherds share it without messages. They agree only on the room that is used.
 
 use std::fs::{self, DirBuilder, File};
 use std::io;

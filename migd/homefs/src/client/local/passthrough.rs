@@ -1,7 +1,7 @@
 //! Programs and libraries that the kernel reads and maps straight from this host's disk (FUSE passthrough, Linux 6.9).
 //!
 //! No read of them makes a request, and all guests share their pages with the host's own processes. Names, rights and attributes
-//! stay home's. Home lends such a file (`server/loans.rs`), and the host takes the loan if its own file has the same hash.
+//! stay home's. Home delegates such a file (`server/delegations.rs`), and the host accepts if its own file has the same hash.
 //!
 //! A mapping cannot be taken back, and the kernel does not tell when it ends. So both nodes keep their files from changing for
 //! the whole stay. If somebody wants to write either, the job goes home. The kernels hold the writer up only for a while
@@ -24,8 +24,8 @@ use std::time::{Duration, Instant};
 /// The kernel's default for `fs.lease-break-time`, s.
 const BREAK_TIME: u64 = 45;
 
-/// A loan that the host has taken.
-struct Loan {
+/// A delegation that the host has taken.
+struct Delegation {
     path: PathBuf,
     own: ReadLease,
     /// The length and the time of the last write of the host's file.
@@ -38,9 +38,9 @@ struct Loan {
 
 #[derive(Default)]
 struct State {
-    /// Loans about which the first open of their file decides.
+    /// Delegations about which the first open of their file decides.
     offers: HashMap<u64, Described>,
-    loans: HashMap<u64, Loan>,
+    delegations: HashMap<u64, Delegation>,
     /// The number of ordinary opens of each node. The kernel refuses to mix both kinds (`fuse_file_io_open`, fs/fuse/iomode.c).
     ordinary: HashMap<u64, u64>,
     /// The time from which the guests must not run, once a writer has been found.
@@ -55,16 +55,16 @@ impl Passthrough {
         self.0.lock().offers.insert(node, file);
     }
 
-    /// Notes the reply to an open, and has it name the host's own file if that is lent.
+    /// Notes the reply to an open, and has it name the host's own file if that is delegated.
     pub fn open(&self, view: &HostView, node: u64, only_reads: bool, out: &mut OpenOut) {
         let offer = self.0.lock().offers.remove(&node);
         offer.inspect(|offer| self.consider(view, node, offer));
         let state = &mut *self.0.lock();
-        match state.loans.get(&node).filter(|_| only_reads && !state.ordinary.contains_key(&node)) {
-            Some(loan) => {
+        match state.delegations.get(&node).filter(|_| only_reads && !state.ordinary.contains_key(&node)) {
+            Some(delegation) => {
                 // With DIRECT_IO, reads still go home, where others may share the position.
                 out.open_flags = out.open_flags & (fopen::DIRECT_IO | fopen::NOFLUSH) | fopen::PASSTHROUGH;
-                out.backing_id = loan.backing;
+                out.backing_id = delegation.backing;
             }
             None => *state.ordinary.entry(node).or_default() += 1,
         }
@@ -77,7 +77,7 @@ impl Passthrough {
         }
     }
 
-    /// Takes a loan, or declines it.
+    /// Takes a delegation, or declines it.
     fn consider(&self, view: &HostView, node: u64, offer: &Described) {
         let added = same_file(offer)
             .zip(view.device.file())
@@ -85,38 +85,45 @@ impl Passthrough {
         match added {
             Some((Ok(backing), own)) => {
                 let (path, contents) = (offer.path.clone().into(), contents_of(&own));
-                self.0.lock().loans.insert(node, Loan { path, own, contents, backing, is_wanted: false });
+                self.0
+                    .lock()
+                    .delegations
+                    .insert(node, Delegation { path, own, contents, backing, is_wanted: false });
             }
             // This kernel passes no file through.
             Some((Err(Errno::EPERM | Errno::ENOTTY | Errno::EOPNOTSUPP), _))
-                if self.0.lock().loans.is_empty() =>
+                if self.0.lock().delegations.is_empty() =>
             {
-                view.home.mention(&ToHome::DeclineLoan(None))
+                view.home.mention(&ToHome::DeclineDelegation(None))
             }
-            _ => view.home.mention(&ToHome::DeclineLoan(Some(node))),
+            _ => view.home.mention(&ToHome::DeclineDelegation(Some(node))),
         }
     }
 
-    /// Notes that somebody wants to write a file. Returns whether its loan was taken. `None`: it is not lent.
+    /// Notes that somebody wants to write a file. Returns whether its delegation was taken. `None`: it is not delegated.
     pub fn want(&self, node: u64) -> Option<bool> {
         let mut state = self.0.lock();
-        let is_taken = state.loans.get_mut(&node).map(|loan| loan.is_wanted = true).is_some();
+        let is_taken =
+            state.delegations.get_mut(&node).map(|delegation| delegation.is_wanted = true).is_some();
         (is_taken || state.offers.remove(&node).is_some()).then_some(is_taken)
     }
 
-    /// Notes that a guest wants to write a file. Returns whether a loan is still in its way.
+    /// Notes that a guest wants to write a file. Returns whether a delegation is still in its way.
     pub fn end_or_want(&self, view: &HostView, node: u64) -> bool {
         let is_taken = self.want(node);
         if is_taken == Some(false) {
-            view.home.mention(&ToHome::DeclineLoan(Some(node)));
+            view.home.mention(&ToHome::DeclineDelegation(Some(node)));
         }
         is_taken == Some(true)
     }
 
-    /// A lent file that somebody on either node waits to write.
+    /// A delegated file that somebody on either node waits to write.
     pub fn wanted(&self) -> Option<PathBuf> {
         let state = &mut *self.0.lock();
-        let wanted = state.loans.values().find(|loan| loan.is_wanted || loan.own.is_wanted())?;
+        let wanted = state
+            .delegations
+            .values()
+            .find(|delegation| delegation.is_wanted || delegation.own.is_wanted())?;
         state.deadline.get_or_insert_with(|| Instant::now() + break_time() / 2);
         Some(wanted.path.clone())
     }
@@ -126,12 +133,15 @@ impl Passthrough {
         self.0.lock().deadline.is_some_and(|deadline| deadline <= Instant::now())
     }
 
-    /// A file of this host that has been written in spite of its lease.
+    /// A file of this host that has been written in spite of its fcntl(2) lease.
     pub fn overwritten(&self) -> Option<PathBuf> {
         let state = self.0.lock();
         state.deadline?;
-        let loan = state.loans.values().find(|loan| contents_of(&loan.own) != loan.contents)?;
-        Some(loan.path.clone())
+        let delegation = state
+            .delegations
+            .values()
+            .find(|delegation| contents_of(&delegation.own) != delegation.contents)?;
+        Some(delegation.path.clone())
     }
 }
 
@@ -139,7 +149,7 @@ fn contents_of(file: &ReadLease) -> Option<(i64, i64, i64)> {
     nix::sys::stat::fstat(file).ok().map(|found| (found.st_size, found.st_mtime, found.st_mtime_nsec))
 }
 
-/// The time for which the kernel holds up the writer of a leased file. Without a limit, the guests pause as with the default.
+/// The time for which the kernel holds up the writer of a file with an fcntl(2) lease. Without a limit, the guests pause as with the default.
 fn break_time() -> Duration {
     let set = std::fs::read_to_string("/proc/sys/fs/lease-break-time").ok();
     let seconds = set.and_then(|text| text.trim().parse().ok()).filter(|&seconds| seconds > 0);

@@ -32,9 +32,10 @@ const WRITES: [libc::c_long; 17] = [
 /// Answers a GETATTR or a STATX.
 pub fn getattr(call: &Call<'_>) -> Answer<()> {
     let file = call.file();
-    let found = match file.as_ref().filter(|file| file.state().reads_pages) {
-        Some(file) => before_read(call, file)?,
-        None => {
+    let found = match &file {
+        Some(file) if file.state().reads_pages => before_read(call, file)?,
+        Some(file) if file.state().is_direct => before_seek(call, file)?,
+        _ => {
             let known =
                 call.may_know().then(|| call.view.cache.stat(call.header.pid, call.header.nodeid)).flatten();
             known.map_or_else(|| ask(call).map(|(found, _)| found), Ok)?
@@ -77,9 +78,19 @@ fn before_read(call: &Call<'_>, file: &OpenFile) -> Answer<Stat> {
     Ok(found)
 }
 
+/// The attributes for an lseek(2) to the end. The kernel goes by the length that it knows, and discards this answer if it takes an older
+/// one to another thread meanwhile. So it gets the length first, which makes it discard the older answers.
+fn before_seek(call: &Call<'_>, file: &OpenFile) -> Answer<Stat> {
+    let (found, _) = ask(call)?;
+    if call.may_wait {
+        call.view.tree.renew_length(file.node, found.size);
+    }
+    Ok(found)
+}
+
 pub fn setattr(call: &Call<'_>) -> Answer<()> {
     let set: SetattrIn = call.request.arguments()?;
-    if set.valid & fattr::SIZE != 0 && repeat::at_home_if_lent(call) {
+    if set.valid & fattr::SIZE != 0 && repeat::at_home_if_delegated(call) {
         return Ok(());
     }
     call.answer(attr_out(&ask(call)?.0).as_bytes())

@@ -2,9 +2,9 @@
 
 use crate::client::cache::NAME_SECONDS;
 use crate::client::call::Call;
-use crate::client::threads::{gates, renames};
+use crate::client::threads::{mount_points, renames};
 use crate::proto::fuse::{Answer, EntryOut};
-use crate::proto::{Entry, Hints, OpenAhead, Outcome, Purpose, Walk};
+use crate::proto::{Entry, Hints, Outcome, Prefetch, Purpose, Walk};
 use linux::path_call::{self, PathCall, path_at};
 use linux::proc::call_of_asker;
 use nix::errno::Errno;
@@ -20,16 +20,17 @@ pub fn lookup(call: &Call<'_>) -> Answer<()> {
         return Err(Errno::ESTALE);
     }
     let may_know = call.may_know();
-    if gates::pass(call, name).or_else(|| view.moved_folders.place(call, name)).is_some() {
+    if mount_points::pass(call, name).or_else(|| view.moved_folders.place(call, name)).is_some() {
         return Ok(());
     }
     let opening = view.openings.look_up(call, name).map(Some);
     let found = match opening.or_else(|| may_know.then(|| view.cache.look_up(&call.header, name))?) {
         Some(found) => found,
-        None => match ask(call, if may_know { ahead(call, name) } else { Hints::default() }) {
+        None => match ask(call, if may_know { prefetch(call, name) } else { Hints::default() }) {
             Ok(Outcome::Entry(entry)) => Some(entry),
             Ok(Outcome::FixedEntry(entry)) => {
-                let seconds = if view.threads.gates.keep(call, name, entry) { 0 } else { NAME_SECONDS };
+                let seconds =
+                    if view.threads.mount_points.keep(call, name, entry) { 0 } else { NAME_SECONDS };
                 return give(call, entry, seconds);
             }
             Err(Errno::ENOENT) => None,
@@ -81,8 +82,8 @@ fn ask(call: &Call<'_>, hints: Hints) -> Answer<Outcome> {
     }
 }
 
-/// The hints for the look-up of an unknown name: the rest of the program's path, and the folder's read-ahead.
-fn ahead(call: &Call<'_>, name: &[u8]) -> Hints {
+/// The hints for the look-up of an unknown name: the rest of the program's path, and the folder's prefetch.
+fn prefetch(call: &Call<'_>, name: &[u8]) -> Hints {
     if let Some(walks) = call.view.libraries.take_walks().filter(|walks| !walks.is_empty()) {
         return Hints { walks, ..Hints::default() };
     }
@@ -97,7 +98,7 @@ fn ahead(call: &Call<'_>, name: &[u8]) -> Hints {
         call.view.cache.miss_name(&call.header, opens && rest.as_deref() == Some(name));
     if let Some(path) = rest.filter(|rest| opens || rest != name) {
         walks.retain(|walk| walk.path != path);
-        walks.insert(0, Walk { from: call.header.nodeid, path, open: opens.then_some(OpenAhead::Contents) });
+        walks.insert(0, Walk { from: call.header.nodeid, path, open: opens.then_some(Prefetch::Contents) });
     }
     Hints { wants_list, walks, ..Hints::default() }
 }

@@ -1,9 +1,10 @@
 //! Opens and closes.
 
-use crate::client::cache::opener_of;
+use crate::client::cache::{Opener, opener_of};
 use crate::client::call::Call;
-use crate::client::open_files::{OpenFile, Opener};
-use crate::client::threads::{is_own_thread, repeat};
+use crate::client::hold::is_own_thread;
+use crate::client::open_files::OpenFile;
+use crate::client::threads::repeat;
 use crate::client::tree::OWN_HANDLE;
 use crate::client::{HostView, order};
 use crate::proto::fuse::{Answer, IoctlIn, IoctlOut, OpenIn, OpenOut, fopen, op};
@@ -22,7 +23,7 @@ pub fn open(call: &Call<'_>) -> Answer<()> {
         call.answer_now(Ok(out.as_bytes()));
         return Ok(());
     }
-    if open.writes() && repeat::at_home_if_lent(call) {
+    if open.writes() && repeat::at_home_if_delegated(call) {
         return Ok(());
     }
     let opener = (!open.writes() && !open.executes()).then(|| opener_of(&call.header, open.flags));
@@ -33,9 +34,9 @@ pub fn open(call: &Call<'_>) -> Answer<()> {
     let opened = match view.openings.open(call).or_else(kept) {
         Some(opened) => opened,
         None => {
-            let reads_ahead = may_know && !is_folder && opener.is_some();
-            let walks = reads_ahead
-                .then(|| view.libraries.take_walks().unwrap_or_else(|| view.cache.miss_open(node)));
+            let prefetches = may_know && !is_folder && opener.is_some();
+            let walks =
+                prefetches.then(|| view.libraries.take_walks().unwrap_or_else(|| view.cache.miss_open(node)));
             ask(
                 call,
                 Hints {
@@ -108,6 +109,7 @@ fn give(
     let file = view.open_files.add(node, opened, is_file && !has(fopen::NOFLUSH));
     let mut state = file.state();
     let reads_pages = has(fopen::NOFLUSH) && !has(fopen::DIRECT_IO | fopen::PASSTHROUGH);
+    state.is_direct = has(fopen::DIRECT_IO) && !has(fopen::STREAM);
     let is_new_reader = reads_pages && !std::mem::replace(&mut state.reads_pages, true);
     state.dropped_pages = version.filter(|_| !keeps_pages && !has(fopen::PASSTHROUGH));
     (state.opener, state.contents) = (opener, contents.filter(|_| !keeps_pages));

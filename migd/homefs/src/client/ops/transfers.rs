@@ -158,19 +158,8 @@ pub fn copy(call: &Call<'_>) -> Answer<()> {
 /// program has given it or the kernel has taken the file's position. Home follows its own position in the second case only.
 fn offsets(call: &Call<'_>, shares_position: bool) -> Hints {
     let program_call = shares_position.then(|| linux::proc::call_of_asker(call.tid())).flatten();
-    let (reads_at, writes_at) =
-        program_call.map(|(number, arguments)| named_offsets(number, arguments)).unwrap_or_default();
+    let (reads_at, writes_at) = program_call
+        .map(|(number, arguments)| crate::client::threads::named_offsets(number, arguments))
+        .unwrap_or_default();
     Hints { reads_at, writes_at, ..Hints::default() }
-}
-
-/// Whether a call names the offset at which it reads, and that at which it writes.
-pub fn named_offsets(number: libc::c_long, arguments: [u64; 6]) -> (bool, bool) {
-    match number {
-        libc::SYS_preadv2 | libc::SYS_pwritev2 if arguments[3] as i64 == -1 => (false, false),
-        libc::SYS_pread64 | libc::SYS_preadv | libc::SYS_preadv2 => (true, false),
-        libc::SYS_pwrite64 | libc::SYS_pwritev | libc::SYS_pwritev2 => (false, true),
-        libc::SYS_sendfile => (arguments[2] != 0, false),
-        libc::SYS_splice | libc::SYS_copy_file_range => (arguments[1] != 0, arguments[3] != 0),
-        _ => (false, false),
-    }
 }

@@ -3,14 +3,14 @@
 //! The kernel takes the end of the file as it knows it, and no reply can tell it another position. If somebody else has appended too,
 //! lseek(2) would then tell the program a wrong place of its record.
 
-use super::{
-    INTERRUPTED_WITHIN, LOOK_AGAIN, at_end_of_call, hold_with_locks, is_stopped_by_others, repair, tracer_of,
-};
+use super::named_offsets;
 use crate::client::call::Call;
+use crate::client::hold::{
+    INTERRUPTED_WITHIN, LOOK_AGAIN, at_end_of_call, is_stopped_by_others, repair, tracer_of,
+};
 use crate::client::open_files::OpenFile;
-use crate::client::ops::transfers::named_offsets;
 use checkpoint::tracee::Reserved;
-use linux::apart;
+use linux::private_fds;
 use linux::proc::{call_of_asker, status::Status};
 use nix::errno::Errno;
 use nix::unistd::{Whence, lseek};
@@ -33,7 +33,7 @@ pub fn reserve(call: &Call<'_>, size: u32) -> Result<Option<Reserved>, Errno> {
         if is_stopped_by_others(tid, call.waiter.is_interrupted()) {
             return Err(Errno::ENOMEM);
         }
-        call.view.readers.seat.free();
+        call.view.readers.pinning.free();
         std::thread::sleep(LOOK_AGAIN);
     }
 }
@@ -59,12 +59,12 @@ pub fn correct_position(call: &Call<'_>, file: &OpenFile, answer: impl FnOnce())
     };
     // A large write has several requests. The first one holds the thread, and takes the end of the last one.
     let fd = call_of_asker(tid).filter(moves_position).map(|(_, [fd, ..])| fd as i32);
-    let fd = fd.filter(|_| tracer_of(tid) == Some(0) && hold_with_locks(call));
+    let fd = fd.filter(|_| tracer_of(tid) == Some(0) && call.hold_with_locks());
     answer();
     let Some(fd) = fd else { return };
     let seek = |end| {
         let pid = Status::read(tid).ok().and_then(|status| status.decimal("Tgid")).ok_or(Errno::ESRCH)?;
-        apart::ask(|| lseek(linux::fd::copy_of(pid as i32, fd)?, end, Whence::SeekSet))
+        private_fds::ask(|| lseek(linux::fd::copy_of(pid as i32, fd)?, end, Whence::SeekSet))
     };
     at_end_of_call(tid, |regs| {
         let end = file.state().append_end;

@@ -4,8 +4,8 @@
 //! (`fuse_get_user_pages`, fs/fuse/file.c). If another thread forks and then writes to such a page, the process gets a copy, and the
 //! answer fills the page that it has left. So the bytes are also written to the buffer's address, while the reader still waits.
 
-use super::is_own_thread;
-use crate::client::ops::transfers::named_offsets;
+use super::named_offsets;
+use crate::client::hold::is_own_thread;
 use linux::proc::{self, fdinfo::FdInfo};
 use linux::process_vm;
 use std::os::unix::fs::MetadataExt;

@@ -4,8 +4,8 @@
 //! of FUSE. A program that relied on this would wait for ever when it is home, so the call is undone, and fails as it would there.
 //! A program that waits for edges, as all in Go do, reads until `EAGAIN`. It is spared the cost.
 
-use super::{at_end_of_call, hold_with_locks};
 use crate::client::call::Call;
+use crate::client::hold::at_end_of_call;
 use crate::proto::fuse::{Answer, NumberOut};
 use linux::proc::{call_of, status::Status};
 use linux::ptrace::{self, Regs};
@@ -19,7 +19,7 @@ const ALWAYS_READY: i16 = libc::POLLIN | libc::POLLOUT | libc::POLLRDNORM | libc
 /// Answers a POLL of a file that is no stream.
 pub fn poll_regular(call: &Call<'_>) -> Answer<()> {
     let tid = call.tid();
-    let is_held = call.view.hooks.may_remember() && adds_to_epoll(tid) && hold_with_locks(call);
+    let is_held = call.view.hooks.may_remember() && adds_to_epoll(tid) && call.hold_with_locks();
     call.answer_now(Ok(NumberOut::new(ALWAYS_READY as usize).as_bytes()));
     if is_held && let Some(Err(errno)) = at_end_of_call(tid, |regs| refuse(tid, regs)) {
         tracing::debug!(tid, %errno, "a regular file stays in a guest's epoll");

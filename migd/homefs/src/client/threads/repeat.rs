@@ -1,8 +1,8 @@
 //! Calls on files that a thread has to repeat. One that can only be made at home is repeated until a freeze takes it there.
 
-use super::{hold_with_locks, is_stopped_by_others, release, tracer_of};
 use crate::client::Hold;
 use crate::client::call::Call;
+use crate::client::hold::{is_stopped_by_others, release, tracer_of};
 use crate::client::tree::AsksHome;
 use crate::proto::fuse::op;
 use nix::errno::Errno;
@@ -14,15 +14,15 @@ const PAUSE: Duration = Duration::from_millis(20);
 /// Most pauses of a thread that somebody else traces. Its call fails then.
 const MOST_PAUSES: usize = 250;
 
-/// Sends a guest home that wants to write a file which the kernel reads from this disk. Home would wait for the end of the loan, and
+/// Sends a guest home that wants to write a file which the kernel reads from this disk. Home would wait for the end of the delegation, and
 /// refuses other users than root at once. Returns whether the request has been answered.
-pub fn at_home_if_lent(call: &Call<'_>) -> bool {
-    let is_lent =
+pub fn at_home_if_delegated(call: &Call<'_>) -> bool {
+    let is_delegated =
         call.header.uid == 0 && call.view.local.passthrough.end_or_want(call.view, call.header.nodeid);
-    if is_lent {
+    if is_delegated {
         at_home(call, &call.view.is_in_the_way().unwrap_or_default());
     }
-    is_lent
+    is_delegated
 }
 
 /// Sends a guest home that reads or writes a file which is written through memory. Kernels before Linux 6.7 do not keep the two in
@@ -63,6 +63,6 @@ pub fn after(call: &Call<'_>, meanwhile: impl FnOnce()) -> Option<()> {
 
 /// Makes sure that the thread stops at the end of its call. Returns whether the caller is its tracer.
 fn hold_or_leave(call: &Call<'_>) -> Option<bool> {
-    let is_held = hold_with_locks(call);
+    let is_held = call.hold_with_locks();
     (is_held || is_stopped_by_others(call.tid(), call.waiter.is_interrupted())).then_some(is_held)
 }

@@ -4,9 +4,9 @@
 //! set right before the program sees it. The call is the kernel's own: names, rights and descriptors mean what they mean to the guest,
 //! and files that are not home's cost nothing. Under a debugger of this node, the call shows the mount's number.
 
-use super::{at_end_of_call, hold, repair};
 use crate::client::cache::Closure;
 use crate::client::call::Call;
+use crate::client::hold::{at_end_of_call, hold, repair};
 use crate::proto::Stat;
 use checkpoint::tracee::restart;
 use linux::process_vm;
@@ -23,20 +23,20 @@ pub fn complete(call: &Call<'_>, found: &Stat, answer: impl FnOnce() -> bool) {
         || call.waiter.is_answered()
         || !view.hooks.may_remember()
         || !is_stat()
-        || !hold(view, &call.waiter)
+        || !hold(view, &call.waiter, false)
     {
         answer();
         return;
     }
     let is_leased = view.cache.show(call.header.nodeid);
-    view.cache.boards.set(Closure::InVain, !is_leased);
+    view.cache.stat_caches.set(Closure::InVain, !is_leased);
     answer();
     let set_right = |regs: Regs| {
         if restart::is_answered_stat(&regs) { write(tid, &regs, found) } else { repair(tid, regs) }
     };
     match at_end_of_call(tid, |regs| set_right(regs).map(|()| regs.rip())) {
-        Some(Ok(behind)) if is_leased && view.cache.boards.count(behind) => {
-            view.hooks.wants_board(tid, behind)
+        Some(Ok(behind)) if is_leased && view.cache.stat_caches.count(behind) => {
+            view.hooks.wants_stat_cache(tid, behind)
         }
         Some(Err(errno)) if errno != Errno::ESRCH => {
             tracing::warn!(tid, %errno, "a guest sees this node's number of a file system")

@@ -9,13 +9,11 @@ mod noting;
 
 pub(super) use noting::before;
 
-use super::thread::Thread;
-use super::{HomeView, Shared};
 use crate::proto::fuse::Answer;
 use checkpoint::ranges::Ranges;
-use checkpoint::series::journal::{Entry, FileId, Journal, MOST_BYTES, Touched, Undone, Writer};
+use checkpoint::series::journal::{Entry, FileId, Journal, MOST_BYTES, Touched, Writer};
 use linux::recorder::Recorder;
-use linux::rights::assume_own;
+
 use linux::rw_flags;
 use nix::errno::Errno;
 use parking_lot::{Mutex, MutexGuard};
@@ -75,16 +73,16 @@ impl State {
     }
 }
 
-/// See the module.
+/// The generations of the journal, if one is kept.
 #[derive(Default)]
-pub(super) struct Keeper {
+pub struct Journaling {
     is_kept: AtomicBool,
     keeps_pipes: AtomicBool,
     /// Held for the whole of a change, so that notes are in the order of their changes.
     state: Mutex<State>,
 }
 
-impl Keeper {
+impl Journaling {
     /// Begins a change. `None`: no journal is kept.
     fn enter(&self) -> Answer<Option<MutexGuard<'_, State>>> {
         match self.is_kept.load(Ordering::Acquire).then(|| self.state.lock()) {
@@ -109,7 +107,7 @@ impl Pass<'_> {
     }
 }
 
-impl Shared {
+impl Journaling {
     /// Reads or writes a stream without waiting. `pipe`: the stream, if it is a pipe. Its bytes are kept then.
     pub fn pass(
         &self,
@@ -118,10 +116,10 @@ impl Shared {
         mut pass: Pass<'_>,
         flags: i32,
     ) -> io::Result<usize> {
-        let Some(pipe) = pipe.filter(|_| self.journal.keeps_pipes.load(Ordering::Acquire)) else {
+        let Some(pipe) = pipe.filter(|_| self.keeps_pipes.load(Ordering::Acquire)) else {
             return pass.make(file, flags);
         };
-        let Some(mut state) = self.journal.enter()? else { return pass.make(file, flags) };
+        let Some(mut state) = self.enter()? else { return pass.make(file, flags) };
         let recorder = state.recorder.as_ref().filter(|_| flags == rw_flags::NOWAIT);
         let recorded = recorder.zip(state.generations.last()).map(|(recorder, last)| {
             let mut recorder = recorder.lock();
@@ -151,61 +149,53 @@ impl Shared {
         }
         done
     }
-}
 
-impl HomeView {
     /// Has bytes pass through pipes by way of a recorder, so that none is missing if this process is killed.
     pub fn record_pipes(&self, recorder: Arc<Mutex<Recorder>>) {
-        self.shared.journal.state.lock().recorder = Some(recorder);
+        self.state.lock().recorder = Some(recorder);
     }
 
     /// Marks the present state of home's files: changes go to this new generation from now on. `held`: the files that the
     /// checkpoint holds. `keeps_pipes`: the job is to start again with its pipes.
     pub fn mark(&self, writer: Writer, held: HashSet<FileId>, keeps_pipes: bool) {
-        let mut state = self.shared.journal.state.lock();
+        let mut state = self.state.lock();
         if state.generations.len() == MOST_GENERATIONS {
             state.give_up(&io::Error::other("too many checkpoints have failed since"));
         }
         state.write(|last| last.lead_to(&writer));
         let (places, changed, numbers) = Default::default();
         state.generations.push(Generation { writer, places, held, notes: 0, changed, numbers });
-        self.shared.journal.keeps_pipes.store(keeps_pipes, Ordering::Release);
-        self.shared.journal.is_kept.store(true, Ordering::Release);
+        self.keeps_pipes.store(keeps_pipes, Ordering::Release);
+        self.is_kept.store(true, Ordering::Release);
     }
 
     /// Ends the journal of guests that change nothing more.
-    pub fn end_journal(&self) {
-        self.shared.journal.state.lock().generations.clear();
+    pub fn end(&self) {
+        self.state.lock().generations.clear();
     }
 
     /// Discards the journal.
-    pub fn give_journal_up(&self, why: &str) {
-        self.shared.journal.state.lock().give_up(&io::Error::other(why));
+    pub fn give_up(&self, why: &str) {
+        self.state.lock().give_up(&io::Error::other(why));
     }
 
     /// Forgets how files were before this mark.
     pub fn forget_before(&self, mark: u64) {
-        let older: Vec<_> = self
-            .shared
-            .journal
-            .state
-            .lock()
-            .generations
-            .extract_if(.., |one| one.writer.mark() < mark)
-            .collect();
+        let older: Vec<_> =
+            self.state.lock().generations.extract_if(.., |one| one.writer.mark() < mark).collect();
         // Closing large files takes its time, in which guests need not wait.
         drop(older);
     }
 
     /// Bytes that have been kept since the last mark.
     pub fn kept_bytes(&self) -> u64 {
-        let state = self.shared.journal.state.try_lock();
+        let state = self.state.try_lock();
         state.and_then(|state| Some(state.generations.last()?.writer.length())).unwrap_or(0)
     }
 
     /// Reads what guests have changed since a mark. They can change nothing from here on.
     pub fn changes_since(&self, mark: u64) -> io::Result<Journal> {
-        let mut state = self.shared.journal.state.lock();
+        let mut state = self.state.lock();
         state.is_closed = true;
         let first = state.generations.iter().find(|one| one.writer.mark() == mark);
         let Some((first, last)) = first.zip(state.generations.last()) else {
@@ -213,19 +203,5 @@ impl HomeView {
             return Err(io::Error::other(format!("its changes of files were not kept: {why}")));
         };
         first.writer.read_back(&last.writer)
-    }
-
-    /// Takes changes back. `wanted`: files that are to be in [`Undone::made_again`] if they were removed.
-    pub fn undo(&self, journal: Journal, wanted: HashSet<FileId>) -> io::Result<Undone> {
-        let work = || {
-            let mut thread = Thread::new()?;
-            thread.umask(0);
-            journal.undo(wanted, &mut |person| match person {
-                Some((uid, gid)) => self.shared.identity.assume(uid, gid).expect("they have served before"),
-                None => assume_own(),
-            })
-        };
-        // The thread changes its ids.
-        linux::threads::aside("undo", work)?
     }
 }

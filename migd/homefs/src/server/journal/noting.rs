@@ -4,9 +4,9 @@ use super::{Changed, Generation, State};
 use crate::proto::fuse::{
     Answer, CopyFileRangeIn, CreateIn, FallocateIn, OpenIn, Request, SetattrIn, TransferIn, fattr, op,
 };
+use crate::server::call::Call;
 use crate::server::handles::{Handle, Kind};
 use crate::server::nodes::NodeFd;
-use crate::server::work::Call;
 use crate::server::{Shared, number};
 use checkpoint::ranges::{self, Ranges};
 use checkpoint::series::journal::{Attributes, Contents, Entry, MOST_BYTES, Note, Touched, Undo, Version};

@@ -29,7 +29,6 @@ const MOST_LEASES: usize = 1 << 18;
 /// for the next walk.
 const EVICTS_EVERY: Duration = Duration::from_secs(5);
 
-/// The leases of a job.
 pub struct Leases(Mutex<State>);
 
 struct State {

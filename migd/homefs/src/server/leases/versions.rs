@@ -6,17 +6,16 @@
 use crate::proto::fuse::fopen;
 use crate::proto::{Fact, MOST_ITEMS, ToHost, Version};
 use crate::server::Shared;
+use crate::server::call::Call;
 use crate::server::connections::Connection;
 use crate::server::devices::{Devices, Found, Times};
 use crate::server::handles::Handle;
 use crate::server::nodes::{Key, Node};
-use crate::server::work::Call;
 use linux::file_lock::nobody_writes;
 use nix::sys::time::TimeSpec;
 use nix::time::{ClockId, clock_gettime};
 use std::os::fd::{AsFd, BorrowedFd};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicI64, Ordering};
 
 /// Age from which coarse times are over, s: those of FAT, and those of a server with a clock of its own.
 const COARSE: i64 = 3;
@@ -69,21 +68,6 @@ fn is_over((seconds, nanoseconds): (i64, u32), now: TimeSpec) -> bool {
     match nanoseconds {
         0 => seconds < now.tv_sec(),
         _ => (seconds, nanoseconds.into()) < (now.tv_sec(), now.tv_nsec()),
-    }
-}
-
-/// A number made of the time of a file's last change and its length, when a host last opened a handle of it.
-#[derive(Default)]
-pub struct Stamp(AtomicI64);
-
-impl Stamp {
-    /// Looks at the file, and says whether it has changed. No server is asked.
-    pub fn renew(&self, file: BorrowedFd<'_>) -> bool {
-        let Ok(found) = linux::statx::statx_fd(file, libc::AT_STATX_DONT_SYNC) else { return false };
-        let time =
-            found.stx_ctime.tv_sec.wrapping_mul(1_000_000_000).wrapping_add(found.stx_ctime.tv_nsec.into());
-        let now = time ^ found.stx_size.reverse_bits() as i64;
-        self.0.swap(now, Ordering::Relaxed) != now
     }
 }
 

@@ -5,7 +5,7 @@ use std::os::linux::net::SocketAddrExt;
 use std::os::unix::net::{SocketAddr, UnixDatagram};
 use std::sync::OnceLock;
 
-use linux::in_person::Person;
+use linux::as_user::UserIds;
 use linux::inotify;
 use nix::errno::Errno;
 
@@ -25,10 +25,9 @@ const UNUSED_IDS: u32 = 0x7000_0000;
 /// is made under an id of the job's own, where the user namespace has that id.
 pub fn new_inotify() -> Result<OwnedFd, Errno> {
     let id = UNUSED_IDS + std::process::id();
-    Person { uid: id, gid: id }.act(|| inotify::make(true)).unwrap_or_else(|_| inotify::make(true))
+    UserIds { uid: id, gid: id }.act(|| inotify::make(true)).unwrap_or_else(|_| inotify::make(true))
 }
 
-/// The limit of a job.
 #[derive(Default)]
 pub struct WatchLimit {
     /// The permit for a large part.
@@ -72,7 +71,7 @@ mod tests {
     fn a_job_at_its_limit_of_instances_leaves_root_its_own() {
         let may_open = crate::allow_descriptors().expect("a limit") as usize;
         let most = limit("inotify/max_user_instances").filter(|&most| most <= 1024.min(may_open / 2));
-        let (Some(most), Ok(())) = (most, Person { uid: UNUSED_IDS, gid: UNUSED_IDS }.act(|| ())) else {
+        let (Some(most), Ok(())) = (most, UserIds { uid: UNUSED_IDS, gid: UNUSED_IDS }.act(|| ())) else {
             return skips::skip_this("needs root, and a usual limit of inotify instances");
         };
         let all: Vec<_> = (0..=most).map(|_| new_inotify()).collect();

@@ -114,7 +114,6 @@ impl Events {
     }
 }
 
-/// The watches of a job.
 pub struct Watches {
     events: Events,
     by_node: LruCache<u64, Watch>,

@@ -1,14 +1,13 @@
-//! Attributes: stat, chmod and its kin, the figures of file systems, access, targets of links, extended attributes.
+//! Attributes: stat, chmod and the like, the figures of file systems, access, targets of links, extended attributes.
 
-use super::{files, token_dir};
 use crate::lease::Object;
 use crate::proto::fuse::{
     Answer, NumberOut, Reader, Request, SetattrIn, StatfsOut, XattrIn, errno_of, fattr, op,
 };
 use crate::proto::{Fact, Outcome, Stat, TOKEN_DIR_ID};
+use crate::server::call::Call;
 use crate::server::leases::versions;
 use crate::server::nodes::{Body, Node};
-use crate::server::work::Call;
 use crate::server::{number, places};
 use linux::xattr;
 use nix::errno::Errno;
@@ -19,6 +18,7 @@ use nix::unistd::{AccessFlags, Gid, Uid};
 use std::ffi::CString;
 use std::os::fd::AsFd;
 use std::os::unix::ffi::OsStrExt;
+use std::time::Duration;
 
 /// Longest extended attribute (`XATTR_SIZE_MAX`), and list of names.
 const XATTR_MAX: usize = 65536;
@@ -39,10 +39,22 @@ pub fn getattr(call: &mut Call<'_>, handle: Option<u64>) -> Answer<Outcome> {
 
 fn stat(call: &Call<'_>, node: &Node) -> Answer<Stat> {
     match node.body {
-        Body::TokenDir => token_dir::stat(call.shared),
+        Body::TokenDir => call.stat_of_token_dir(),
         Body::Link(..) => places::stat_of_link(call),
         _ => Ok(Stat { is_stream: node.is_stream(), ..call.shared.devices.find(node.fd()?.as_fd())?.stat() }),
     }
+}
+
+/// Repeats a change of a program's file for a moment while it is refused. The host's kernel has found that no guest runs the
+/// program, but a deputy may have it for a second longer than its guest.
+pub fn outwait_deputy<T>(change: impl Fn() -> Answer<T>) -> Answer<T> {
+    for pause_ms in [1, 2, 5, 12, 30, 100, 250, 600, 500] {
+        match change() {
+            Err(Errno::ETXTBSY) => std::thread::sleep(Duration::from_millis(pause_ms)),
+            done => return done,
+        }
+    }
+    change()
 }
 
 pub fn setattr(call: &mut Call<'_>, set: SetattrIn) -> Answer<Outcome> {
@@ -53,7 +65,7 @@ pub fn setattr(call: &mut Call<'_>, set: SetattrIn) -> Answer<Outcome> {
         let size = i64::try_from(set.size).map_err(|_| Errno::EFBIG)?;
         match has(fattr::FH) {
             true => nix::unistd::ftruncate(&call.shared.handles.get(set.fh)?.file, size)?,
-            false => files::outwait_deputy(|| nix::unistd::truncate(name.path().as_c_str(), size))?,
+            false => outwait_deputy(|| nix::unistd::truncate(name.path().as_c_str(), size))?,
         }
     }
     if has(fattr::ATIME | fattr::MTIME) {

@@ -1,11 +1,10 @@
 //! Files that are made as they are opened.
 
 use super::files::wanted;
-use super::lookups::enter_file;
 use crate::proto::Outcome;
 use crate::proto::fuse::{Answer, CreateIn, Request};
+use crate::server::call::Call;
 use crate::server::handles::{Handle, Kind, Position};
-use crate::server::work::Call;
 use nix::errno::Errno;
 use nix::fcntl::{FcntlArg, OFlag, fcntl, openat};
 use nix::sys::stat::Mode;
@@ -25,7 +24,7 @@ pub fn create(call: &mut Call<'_>, request: Request<'_>) -> Answer<Outcome> {
         }
         None => openat(folder.fd()?, ".", flags | OFlag::O_TMPFILE, mode),
     };
-    // Somebody may just have made a link or a FIFO of this name, or a file with a lease. After ESTALE the kernel looks it up again.
+    // Somebody may just have made a link or a FIFO of this name, or a file with an fcntl(2) lease. After ESTALE the kernel looks it up again.
     let is_other = |errno| matches!(errno, Errno::ELOOP | Errno::ENXIO | Errno::EWOULDBLOCK);
     let file = opened.map_err(|errno| if is_other(errno) { Errno::ESTALE } else { errno })?;
     let found = call.shared.devices.find(file.as_fd())?;
@@ -33,7 +32,7 @@ pub fn create(call: &mut Call<'_>, request: Request<'_>) -> Answer<Outcome> {
         return Err(Errno::ESTALE);
     }
     fcntl(&file, FcntlArg::F_SETFL(wanted & (OFlag::O_APPEND | OFlag::O_NOATIME | OFlag::O_NONBLOCK)))?;
-    let entry = enter_file(call, &file)?;
+    let entry = call.enter_file(&file)?;
     let make = |id| Handle::new(id, file, Kind::Regular(Position::Given), Some(found.device));
     Ok(Outcome::Created(entry, call.shared.handles.add(Some(call.connection.id), make)?.opened()))
 }

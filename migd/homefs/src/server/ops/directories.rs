@@ -4,10 +4,10 @@ use crate::lease::Object;
 use crate::proto::fuse::{Answer, Dirent, DirentHead, MAX_WRITE, OpenIn, Reader, TransferIn, errno_of};
 use crate::proto::paths::Goal;
 use crate::proto::{Fact, Opened, Outcome};
+use crate::server::call::Call;
 use crate::server::handles::{Handle, Kind};
 use crate::server::nodes::Body;
 use crate::server::places;
-use crate::server::work::Call;
 use linux::dirents;
 use nix::errno::Errno;
 use nix::fcntl::{OFlag, openat};
@@ -46,7 +46,7 @@ pub fn open(call: &mut Call<'_>, OpenIn { flags, .. }: OpenIn) -> Answer<Outcome
             let make = |id| Handle::new(id, file, Kind::Directory(Some(0).into()), node.device);
             let handle = shared.handles.add(Some(call.connection.id), make)?;
             Opened {
-                lease: lease.filter(|_| shared.nodes.keeper.lets_stay(shared.handles.len())),
+                lease: lease.filter(|_| shared.nodes.fd_cache.lets_stay(shared.handles.len())),
                 ..handle.opened()
             }
         }

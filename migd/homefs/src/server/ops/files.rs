@@ -4,19 +4,21 @@ use super::{attributes, token_dir};
 use crate::digests::FileState;
 use crate::lease::{Lease, Object};
 use crate::proto::fuse::{Answer, FallocateIn, FsyncIn, LseekIn, OpenIn, fopen};
-use crate::proto::{Described, Fact, OpenAhead, Opened, Outcome};
+use crate::proto::{self, Described, Fact, Opened, Outcome, Prefetch, ToHost};
+use crate::server::Shared;
+use crate::server::call::{Call, Done};
+use crate::server::delegations::{Delegation, is_installed};
 use crate::server::handles::{Handle, Kind, Position};
 use crate::server::leases::{lets_everybody, versions};
 use crate::server::nodes::{Body, Node};
-use crate::server::work::{Call, Done};
-use crate::server::{Shared, loans};
 use crate::streams;
 use checkpoint::deputy::ProgramHold;
+use linux::file_lock::ReadLease;
 use linux::rights::assume_own;
 use nix::errno::Errno;
 use nix::fcntl::{FallocateFlags, FcntlArg, OFlag, fcntl};
 use nix::unistd::{AccessFlags, Whence};
-use std::os::fd::{AsFd, OwnedFd};
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::os::unix::ffi::OsStrExt;
 use std::sync::Arc;
 use std::time::Duration;
@@ -67,7 +69,7 @@ pub fn open(call: &mut Call<'_>, open: OpenIn) -> Answer<Done> {
         attributes::check_access(call, &node, AccessFlags::X_OK)?;
     }
     call.assume()?;
-    let reopen = |flags| outwait_deputy(|| shared.reopen(node.fd()?, flags));
+    let reopen = |flags| attributes::outwait_deputy(|| shared.reopen(node.fd()?, flags));
     let file = match open.executes() || flags.contains(OFlag::O_NONBLOCK) {
         true => reopen(flags)?,
         false => match open_unless_leased(reopen, flags)? {
@@ -80,7 +82,7 @@ pub fn open(call: &mut Call<'_>, open: OpenIn) -> Answer<Done> {
 }
 
 /// Opens a file that a guest is likely to read. `room`: the bytes of contents that the reply can still take.
-pub fn open_ahead(call: &mut Call<'_>, node: u64, ahead: OpenAhead, room: &mut usize) -> Option<()> {
+pub fn prefetch_file(call: &mut Call<'_>, node: u64, prefetch: Prefetch, room: &mut usize) -> Option<()> {
     let shared = call.shared;
     let node = shared.nodes.get(node).ok().filter(|node| node.kind == libc::S_IFREG)?;
     may_stay_open(shared, &node).then_some(())?;
@@ -88,7 +90,7 @@ pub fn open_ahead(call: &mut Call<'_>, node: u64, ahead: OpenAhead, room: &mut u
     call.assume().ok()?;
     let file = shared.reopen(node.fd().ok()?, OFlag::O_NONBLOCK).ok()?;
     fcntl(&file, FcntlArg::F_SETFL(OFlag::empty())).ok()?;
-    let most = if ahead == OpenAhead::Contents { SMALL.min(*room) } else { 0 };
+    let most = if prefetch == Prefetch::Contents { SMALL.min(*room) } else { 0 };
     let file = add(call, &node, (file, None), Some(lease), most).ok()?;
     *room -= file.contents.as_ref().map_or(0, Vec::len);
     call.facts.push((None, Fact::Opened { node: node.id, file }));
@@ -96,7 +98,7 @@ pub fn open_ahead(call: &mut Call<'_>, node: u64, ahead: OpenAhead, room: &mut u
 }
 
 fn may_stay_open(shared: &Shared, node: &Node) -> bool {
-    node.may_stay_open() && shared.nodes.keeper.lets_stay(shared.handles.len())
+    node.may_stay_open() && shared.nodes.fd_cache.lets_stay(shared.handles.len())
 }
 
 /// Makes the handle of a file that was just opened, with all that its first reads need. Contents of up to `most` bytes come along.
@@ -145,7 +147,7 @@ fn opened(shared: &Shared, handle: &Handle) -> Opened {
     Opened { flags: handle.open_flags | direct, ..handle.opened() }
 }
 
-/// Describes a file to a host that may have a copy, and lends it if it is fit for that.
+/// Describes a file to a host that may have a copy, and delegates it if it is fit for that.
 fn describe(call: &Call<'_>, node: &Node, handle: &Handle, size: u64) -> Option<Described> {
     let path = call.shared.path_of(&handle.file).ok()?;
     let digest = FileState::of(handle.file.as_fd()).and_then(|state| {
@@ -154,13 +156,33 @@ fn describe(call: &Call<'_>, node: &Node, handle: &Handle, size: u64) -> Option<
         state.digest(handle.file.as_fd())
     });
     if digest.is_some() {
-        loans::offer(call, node.id, handle.file.as_fd(), &path);
+        delegate(call, node.id, handle.file.as_fd(), &path);
     }
     let lets = |path: &std::path::Path, mode| {
         std::ffi::CString::new(path.as_os_str().as_bytes()).is_ok_and(|path| lets_everybody(&path, mode))
     };
     let is_public = lets(&path, 0o444) && path.ancestors().skip(1).all(|folder| lets(folder, 0o111));
     Some(Described { path: path.into(), size, digest: digest.map(Into::into), is_public })
+}
+
+/// Delegates a file that is being opened for reading, if it is fit for that. The thread has to act as root.
+fn delegate(call: &Call<'_>, node: u64, file: BorrowedFd<'_>, path: &std::path::Path) -> Option<()> {
+    let Call { shared, connection, .. } = call;
+    is_installed(path).then_some(())?;
+    let mut described = None;
+    let node = connection.delegations.add(node, shared.nodes.fd_cache.allowed(), || {
+        let lease = ReadLease::take(shared.reopen(file, OFlag::O_RDONLY).ok()?).ok()?;
+        let digest = Some(FileState::of_protected(lease.as_fd())?.digest(lease.as_fd())?.into());
+        let found = shared.devices.find(file).ok()?;
+        described = Some(Described { path: path.into(), size: found.st.stx_size, digest, is_public: false });
+        // With this look-up, the file keeps its node if the host's kernel forgets it.
+        let node = call.enter_file(file).ok()?.node;
+        let mapped = shared.reopen(file, OFlag::O_RDONLY).ok()?;
+        let make = |id| Handle::new(id, mapped, Kind::Regular(Position::Given), Some(found.device));
+        Some((node, Delegation { lease, handle: shared.handles.add(Some(connection.id), make).ok()?.id }))
+    })?;
+    connection.send_frame(proto::encode(&ToHost::Delegated { node, file: described? }, &[]), false);
+    Some(())
 }
 
 /// Answers the LOOKUP and the OPEN of many handles. One that fails is left out: the host then asks for it alone, and is refused.
@@ -191,18 +213,6 @@ fn open_unless_leased(open: impl Fn(OFlag) -> Answer<OwnedFd>, flags: OFlag) -> 
         }
     }
     Ok(None)
-}
-
-/// Repeats a change of a program's file for a moment while it is refused. The host's kernel has found that no guest runs the
-/// program, but a deputy may have it for a second longer than its guest.
-pub fn outwait_deputy<T>(change: impl Fn() -> Answer<T>) -> Answer<T> {
-    for pause_ms in [1, 2, 5, 12, 30, 100, 250, 600, 500] {
-        match change() {
-            Err(Errno::ETXTBSY) => std::thread::sleep(Duration::from_millis(pause_ms)),
-            done => return done,
-        }
-    }
-    change()
 }
 
 /// Answers the close(2) of one descriptor. Network file systems write at this point, and may fail.

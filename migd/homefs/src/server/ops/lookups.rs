@@ -4,24 +4,24 @@ use super::{directories, files, token_dir};
 use crate::lease::Object;
 use crate::proto::fuse::{Answer, ROOT_ID, check_name};
 use crate::proto::{COVERED, Entry, Fact, MOST_ITEMS, MOST_WALKS, Outcome, Purpose, TOKEN_DIR_ID, Walk};
+use crate::server::call::Call;
 use crate::server::devices::Found;
-use crate::server::nodes::{Key, Node};
+use crate::server::nodes::Node;
 use crate::server::places;
-use crate::server::work::Call;
 use nix::errno::Errno;
 use nix::fcntl::OFlag;
 use nix::sys::stat::Mode;
 use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::ffi::OsStringExt;
 
-/// Most bytes of contents that come ahead with one reply.
+/// Most bytes of prefetched contents in one reply.
 const MOST_CONTENTS: usize = 512 << 10;
 
 pub fn lookup(call: &mut Call<'_>, name: &[u8]) -> Answer<Outcome> {
     let folder = call.node()?;
     call.shared.intents.take(call);
     if folder.id == ROOT_ID && name == call.shared.token_name.as_bytes() {
-        return Ok(Outcome::FixedEntry(Entry { node: TOKEN_DIR_ID, stat: token_dir::stat(call.shared)? }));
+        return Ok(Outcome::FixedEntry(Entry { node: TOKEN_DIR_ID, stat: call.stat_of_token_dir()? }));
     }
     if folder.id == TOKEN_DIR_ID {
         return token_dir::lookup(call, name).map(Outcome::Entry);
@@ -76,7 +76,7 @@ fn look_up(call: &mut Call<'_>, folder: &Node, name: &[u8]) -> Answer<Outcome> {
 }
 
 /// Finds what the host wants with a request. This only reads, and whatever fails is left out.
-pub fn read_ahead(call: &mut Call<'_>) {
+pub fn prefetch(call: &mut Call<'_>) {
     let hints = call.hints;
     if hints.walks.is_empty() && !hints.wants_list || call.is_led() || call.assume().is_err() {
         return;
@@ -86,8 +86,8 @@ pub fn read_ahead(call: &mut Call<'_>) {
     }
     let mut room = MOST_CONTENTS;
     for walk in hints.walks.iter().take(MOST_WALKS) {
-        if let (Some(file), Some(ahead)) = (follow(call, walk), walk.open) {
-            files::open_ahead(call, file, ahead, &mut room);
+        if let (Some(file), Some(prefetch)) = (follow(call, walk), walk.open) {
+            files::prefetch_file(call, file, prefetch, &mut room);
         }
     }
 }
@@ -134,29 +134,9 @@ fn enter_found(
     name: &[u8],
     (file, found): (OwnedFd, Found),
 ) -> Answer<Entry> {
-    let entry = enter(call, file, folder.view, &found)?;
+    let entry = call.enter(file, folder.view, &found)?;
     if found.kind() == libc::S_IFDIR {
         call.shared.nodes.get(entry.node)?.place.learn(folder.id, name);
     }
     Ok(entry)
-}
-
-/// The entry of an `O_PATH` descriptor, counted as looked up.
-pub fn enter(call: &Call<'_>, file: OwnedFd, view: u64, found: &Found) -> Answer<Entry> {
-    let view = if found.kind() == libc::S_IFDIR { view } else { 0 };
-    let make = |id, kept| Node::of_file(id, kept, view, found);
-    let node = call.shared.nodes.enter_file(
-        call.connection.id,
-        Some(Key::of(found, view)),
-        found.mount(),
-        file,
-        make,
-    )?;
-    Ok(Entry { node, stat: found.stat() })
-}
-
-/// The entry of any descriptor's file in the tree itself.
-pub fn enter_file(call: &Call<'_>, file: impl AsFd) -> Answer<Entry> {
-    let found = call.shared.devices.find(file.as_fd())?;
-    enter(call, call.shared.reopen(file, OFlag::O_PATH)?, 0, &found)
 }

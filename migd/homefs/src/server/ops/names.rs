@@ -3,8 +3,8 @@
 use super::lookups::{enter_name, find};
 use crate::proto::fuse::{Answer, MkdirIn, MknodIn, Reader, Request, op};
 use crate::proto::{Entry, Stat, decode_dev};
+use crate::server::call::Call;
 use crate::server::nodes::Node;
-use crate::server::work::Call;
 use crate::server::{number, places, sockets};
 use nix::errno::Errno;
 use nix::fcntl::{AtFlags, OFlag, RenameFlags};

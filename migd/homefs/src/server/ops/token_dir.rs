@@ -1,13 +1,12 @@
 //! The directory of handles: the hidden folder in a guest's root, through which a host opens what the job had open at home.
 
-use super::lookups::enter_file;
-use crate::proto::fuse::{Answer, ROOT_ID};
+use crate::proto::fuse::Answer;
 use crate::proto::paths::{BY_INODE, BY_NAME, FOR_MAPPING, Goal};
 use crate::proto::{Entry, Stat, semaphore};
+use crate::server::call::Call;
 use crate::server::handles::{Handle, Kind};
 use crate::server::intents::Intent;
 use crate::server::nodes::{Body, Key, Node};
-use crate::server::work::Call;
 use crate::server::{Shared, places, sockets};
 use crate::streams::semaphores;
 use linux::rights::assume_own;
@@ -15,19 +14,6 @@ use nix::errno::Errno;
 use std::cmp::Reverse;
 use std::os::fd::AsFd;
 use std::sync::Arc;
-
-/// The attributes of the directory: those of the root, except for a few. They have no device, as the folder is not home's.
-pub fn stat(shared: &Shared) -> Answer<Stat> {
-    let root = shared.devices.find(shared.nodes.get(ROOT_ID)?.fd()?.as_fd())?.stat();
-    Ok(Stat {
-        inode: u64::MAX,
-        shown_inode: u64::MAX,
-        mode: libc::S_IFDIR | 0o555,
-        links: 2,
-        owner: (0, 0),
-        ..root
-    })
-}
 
 pub fn lookup(call: &mut Call<'_>, name: &[u8]) -> Answer<Entry> {
     // A handle may be another user's.
@@ -41,17 +27,17 @@ pub fn lookup(call: &mut Call<'_>, name: &[u8]) -> Answer<Entry> {
     }
     assume_own();
     if let Some(node) = sockets::root_named(name) {
-        return Ok(Entry { node, stat: stat(call.shared)? });
+        return Ok(Entry { node, stat: call.stat_of_token_dir()? });
     }
     let handle = match Goal::named(name) {
         Some((goal, up)) => match (places::link(call, goal, up), goal) {
             (Err(Errno::ENOTDIR), Goal::Node(id)) => {
-                return enter_file(call, call.shared.nodes.get(id)?.fd()?);
+                return call.enter_file(call.shared.nodes.get(id)?.fd()?);
             }
             (Err(Errno::ENOTDIR), _) => named_handle(call.shared, name)?,
             // The directory is outside of the root, and is opened below the directory of handles.
             (Err(Errno::EXDEV), Goal::Handle(handle)) if up == 0 => call.shared.handles.get(handle)?,
-            (Err(Errno::EXDEV), _) if up == 0 => return enter_file(call, places::open(call.shared, goal)?),
+            (Err(Errno::EXDEV), _) if up == 0 => return call.enter_file(places::open(call.shared, goal)?),
             (done, _) => return done,
         },
         None => named_handle(call.shared, name)?,
@@ -67,7 +53,7 @@ pub fn lookup(call: &mut Call<'_>, name: &[u8]) -> Answer<Entry> {
 /// The entry by which a host opens a handle. That of a regular file is the file's own, so that the host has one page cache for it.
 pub fn enter_handle(call: &Call<'_>, handle: &Arc<Handle>) -> Answer<Entry> {
     match handle.kind {
-        Kind::Regular(_) => enter_file(call, &handle.file),
+        Kind::Regular(_) => call.enter_file(&handle.file),
         Kind::Semaphore(_) => {
             Ok(Entry { node: semaphore::node_of(handle.id), stat: semaphores::server::stat(call, handle)? })
         }

@@ -5,8 +5,8 @@ use crate::proto::fuse::{
 };
 use crate::proto::{Hints, Outcome, Purpose, Written};
 use crate::server::Shared;
+use crate::server::call::{Call, Done};
 use crate::server::handles::{Handle, Kind, Position};
-use crate::server::work::{Call, Done};
 use crate::streams;
 use linux::rw_flags;
 use nix::errno::Errno;

@@ -6,7 +6,7 @@
 use super::instruction::{self, Instruction};
 use super::sleep;
 use crate::client::call::Call;
-use crate::client::threads::{LOOK_AGAIN, is_own_thread, seize, tracer_of};
+use crate::client::hold::{LOOK_AGAIN, is_own_thread, seize, tracer_of};
 use crate::proto::fuse::{Answer, InHeader, Reader, Request};
 use crate::proto::semaphore::{Access, Action, node_of, semaphore_at};
 use crate::proto::{Hints, Purpose, ToHome};

@@ -3,8 +3,8 @@
 use crate::proto::fuse::{Answer, op};
 use crate::proto::semaphore::{Access, Action};
 use crate::proto::{Outcome, Purpose, Stat};
+use crate::server::call::{Call, Done};
 use crate::server::handles::{Handle, Kind};
-use crate::server::work::{Call, Done};
 use crate::streams::server::go_on;
 use std::os::fd::AsFd;
 use std::sync::Arc;

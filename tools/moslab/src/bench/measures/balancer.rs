@@ -6,10 +6,10 @@
 //! balancer is switched in the order off, on, on, off, so that a machine with other users is equally busy in both
 //! cases.
 
-use super::super::plan::Topic;
-use super::super::results::{Measure, Row};
-use super::super::stats;
 use super::Session;
+use crate::bench::plan::Topic;
+use crate::bench::results::Measure;
+use crate::bench::stats;
 use anyhow::{Context, Result, bail};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
@@ -120,17 +120,15 @@ pub fn measure(session: &Session<'_>) -> Result<Measure> {
         }
         let ratios: Vec<f64> =
             with.iter().zip(&without).map(|(with, without)| with.ms / without.ms).collect();
-        let mean = |count: fn(&Run) -> usize| {
-            stats::mean(&with.iter().map(|run| count(run) as f64).collect::<Vec<_>>())
-        };
-        let median = |runs: &[Run]| stats::median(&runs.iter().map(|run| run.ms).collect::<Vec<_>>());
-        let mut row = Row::new(kind.name);
-        row.value("off_ms", median(&without))
+        let mean = |count: fn(&Run) -> usize| stats::mean(with.iter().map(|run| count(run) as f64));
+        let median = |runs: &[Run]| stats::median(runs.iter().map(|run| run.ms));
+        measure
+            .row(kind.name)
+            .value("off_ms", median(&without))
             .value("on_ms", median(&with))
             .ratios("on_to_off", &ratios)
             .value("moves", mean(|run| run.moves))
             .value("retreats", mean(|run| run.retreats));
-        measure.rows.push(row);
         let wanted = if kind.computes { WANTED_COMPUTING } else { WANTED };
         let ratio = stats::ratio(median(&with).unwrap_or(f64::NAN), median(&without).unwrap_or(f64::NAN));
         measure.want(format!("time with the balancer ÷ time without it, {}", kind.name), ratio, wanted);

@@ -1,16 +1,16 @@
 //! Measures what jobs of several processes pay away: for starting a program, for a pipe to home, and in a freeze.
 
-use super::super::plan::Topic;
-use super::super::results::{Measure, Row};
-use super::super::stats::median;
-use super::super::worker::Worker;
 use super::Session;
 use super::files::{Case, compare};
+use crate::bench::plan::Topic;
+use crate::bench::results::Measure;
+use crate::bench::stats::median;
+use crate::bench::worker::Worker;
 use anyhow::{Context, Result, ensure};
 use api::MigrationInfo;
 use std::time::Instant;
 
-const FAMILY: &str = include_str!("../family.py");
+const FAMILY: &str = include_str!("../programs/family.py");
 const STARTS: Case =
     Case::again("fork, exec and wait of true", "for ((n = 0; n < COUNT / 20; n++)); do /bin/true; done", 2.0);
 /// Runs the job `$0` on a home that claims to be slow. It runs the program `$2` for `$1` times.
@@ -51,18 +51,19 @@ fn pool(session: &Session<'_>, measure: &mut Measure) -> Result<()> {
     let size = session.plan.size_mib.to_string();
     let [mut grown, mut frozen, mut took]: [Vec<f64>; 3] = Default::default();
     for _ in 0..session.plan.repeat {
-        let mut job = Worker::start(session.cluster, &["python3", "-c", include_str!("../pool.py"), &size])?;
+        let mut job =
+            Worker::start(session.cluster, &["python3", "-c", include_str!("../programs/pool.py"), &size])?;
         let before: f64 = job.ask("")?.parse()?;
         let moved = job.move_to(2)?;
         grown.push(job.ask("")?.parse::<f64>()? / before);
         frozen.extend(moved.report.get("freeze_ms"));
         took.push(moved.ms);
     }
-    let mut row = Row::new("a pool of 5 with a memfd, out");
-    row.value("move_ms", median(&took))
+    measure
+        .row("a pool of 5 with a memfd, out")
+        .value("move_ms", median(&took))
         .value("freeze_ms", median(&frozen))
         .value("memory_to_before", median(&grown));
-    measure.rows.push(row);
     Ok(())
 }
 
@@ -78,37 +79,39 @@ fn started_away(session: &Session<'_>, measure: &mut Measure) -> Result<()> {
         frozen.extend(moved.report.get("freeze_ms"));
         took.push(moved.ms);
     }
-    let mut row = Row::new("a script with a program that it has started away, home");
-    row.value("move_ms", median(&took)).value("freeze_ms", median(&frozen));
-    measure.rows.push(row);
+    measure
+        .row("a script with a program that it has started away, home")
+        .value("move_ms", median(&took))
+        .value("freeze_ms", median(&frozen));
     Ok(())
 }
 
-/// Times small programs of a job that is spread, one after the other. Only the first needs a new house.
+/// Times small programs of a job that is spread, one after the other. Only the first needs a new sandbox.
 ///
 /// A program begins at home, and runs there for most of its move. Its own clock tells what it loses meanwhile.
 fn place(session: &Session<'_>, measure: &mut Measure) -> Result<()> {
     let (cluster, count) = (session.cluster, (1 + 3 * session.plan.repeat).to_string());
     let job = format!("placed-{}", cluster.fresh_number());
-    let ended =
-        cluster.exec(1).args(["sh", "-c", PLACED, &job, &count, include_str!("../placed.pl")]).output()?;
+    let ended = cluster
+        .exec(1)
+        .args(["sh", "-c", PLACED, &job, &count, include_str!("../programs/placed.pl")])
+        .output()?;
     ensure!(ended.status.success(), "programs were not placed: {}", String::from_utf8_lossy(&ended.stderr));
     let said = String::from_utf8(ended.stdout)?;
     let lost = |column| {
-        let figure = |line: &str| line.strip_prefix("lost ")?.split(' ').nth(column)?.parse().ok();
-        median(&said.lines().filter_map(figure).skip(1).collect::<Vec<f64>>())
+        let figure = |line: &str| line.strip_prefix("lost ")?.split(' ').nth(column)?.parse::<f64>().ok();
+        median(said.lines().filter_map(figure).skip(1))
     };
     let mut moves = cluster.history_of(&job)?;
     moves.sort_by_key(|one| one.id);
-    let of_later =
-        |time: fn(&MigrationInfo) -> f64| median(&moves.iter().skip(1).map(time).collect::<Vec<_>>());
-    let mut row = Row::new("programs placed by --spread");
-    row.value("first_ms", moves.first().map(|one| one.total_ms))
+    let of_later = |time: fn(&MigrationInfo) -> f64| median(moves.iter().skip(1).map(time));
+    measure
+        .row("programs placed by --spread")
+        .value("first_ms", moves.first().map(|one| one.total_ms))
         .value("move_ms", of_later(|one| one.total_ms))
         .value("freeze_ms", of_later(|one| one.freeze_ms))
         .value("lost_ms", lost(0))
         .value("lost_in_move_ms", lost(1));
-    measure.rows.push(row);
     measure.want(
         "move of a program that --spread places after an earlier one, ms",
         of_later(|one| one.total_ms),
@@ -135,11 +138,11 @@ fn ping_pong(session: &Session<'_>, measure: &mut Measure) -> Result<()> {
             String::from_utf8(said)?.trim().parse::<f64>().context("the link's round trip is unknown")?,
         );
     }
-    let mut row = Row::new("cat, with pipes to home");
-    row.value("move_ms", median(&moves))
+    measure
+        .row("cat, with pipes to home")
+        .value("move_ms", median(&moves))
         .value("ping_pong_us", median(&pipe))
         .value("round_trip_us", median(&link));
-    measure.rows.push(row);
     let beyond = median(&pipe).zip(median(&link)).map(|(pipe, link)| pipe - 2.0 * link);
     measure.want("one byte to and fro through pipes, beyond two round trips, µs", beyond, 40.0);
     Ok(())
@@ -167,11 +170,11 @@ fn visits(session: &Session<'_>, processes: u32, name: &str, measure: &mut Measu
         }
     }
     for (way, word) in ["out", "home", "out again"].into_iter().enumerate() {
-        let mut row = Row::new(format!("{name}, {word}"));
-        row.value("move_ms", median(&took[way]))
+        measure
+            .row(format!("{name}, {word}"))
+            .value("move_ms", median(&took[way]))
             .value("freeze_ms", median(&frozen[way]))
             .value("longest_gap_ms", median(&felt[way]));
-        measure.rows.push(row);
     }
     let ratios: Vec<f64> = took[2].iter().zip(&took[0]).map(|(second, first)| second / first).collect();
     Ok(Visits { freezes_ms: [median(&frozen[0]), median(&frozen[1])], second_to_first: median(&ratios) })

@@ -1,15 +1,15 @@
 //! Measures what checkpoints cost a job, and how soon a job goes on after a fault.
 
-use super::super::memory::Kind;
-use super::super::observe::cpu_beside_ms;
-use super::super::plan::Topic;
-use super::super::record::{Record, freeze_ms};
-use super::super::results::{Measure, Row};
-use super::super::stats::{median, ratio};
-use super::super::subject::{Spec, Subject};
-use super::super::victim::unix_ns;
-use super::super::worker::Worker;
 use super::Session;
+use crate::bench::memory::Kind;
+use crate::bench::observe::cpu_beside_ms;
+use crate::bench::plan::Topic;
+use crate::bench::record::{Record, freeze_ms};
+use crate::bench::results::Measure;
+use crate::bench::stats::{median, ratio};
+use crate::bench::subject::{Spec, Subject};
+use crate::bench::victim::unix_ns;
+use crate::bench::worker::Worker;
 use crate::control::Order;
 use anyhow::Result;
 use std::thread::sleep;
@@ -41,7 +41,7 @@ fn with_victim<T>(
     // A twin that computed would take the CPU on which the checkpoints are written.
     let twin = Spec { busy: false, quiet: spec.busy, ..spec.at_most(64) };
     let watched = session.attempt(Topic::Faults, spec, || {
-        let [victim, twin] = Subject::start_with_options(session.cluster, spec, &options, &twin)?;
+        let [victim, twin] = Subject::start_with_twin(session.cluster, spec, &options, &twin)?;
         Ok((watch(&victim)?, victim.end()?, twin.end()?))
     });
     // They are large.
@@ -65,14 +65,12 @@ fn freezes(session: &Session<'_>, node: usize, measure: &mut Measure) -> Result<
     let felt = |&(from, _, until): &(u64, _, u64)| {
         freeze_ms(victim.longest_gap_ms(from, until), twin.longest_gap_ms(from, until))
     };
-    let felt = median(&taken.iter().map(felt).collect::<Vec<_>>());
-    let told = median(&taken.iter().map(|(_, one, _)| one.freeze_ms).collect::<Vec<_>>());
-    let added = median(&taken.iter().map(|(_, one, _)| one.bytes as f64 / 1e6).collect::<Vec<_>>());
+    let felt = median(taken.iter().map(felt));
+    let told = median(taken.iter().map(|(_, one, _)| one.freeze_ms));
+    let added = median(taken.iter().map(|(_, one, _)| one.bytes as f64 / 1e6));
     let name = format!("{spec}, {}", if node == 1 { "at home" } else { "away" });
     measure.want(format!("freeze of an incremental checkpoint, {name}, ms"), felt, 10.0);
-    let mut row = Row::new(name);
-    row.value("freeze_ms", felt).value("told_ms", told).value("added_mb", added);
-    measure.rows.push(row);
+    measure.row(name).value("freeze_ms", felt).value("told_ms", told).value("added_mb", added);
     Ok(())
 }
 
@@ -101,9 +99,10 @@ fn cost(session: &Session<'_>, measure: &mut Measure) -> Result<()> {
     let [before, with] = times.map(|(from, until)| victim.share_at_work(from, until));
     let slower_pct =
         before.zip(with).and_then(|(before, with)| ratio(with, before)).map(|part| (1.0 - part) * 100.0);
-    let mut row = Row::new(format!("{spec}, every {every:?}"));
-    row.value("slower_pct", slower_pct).value("cpu_beside_pct", beside.map(|part| part * 100.0));
-    measure.rows.push(row);
+    measure
+        .row(format!("{spec}, every {every:?}"))
+        .value("slower_pct", slower_pct)
+        .value("cpu_beside_pct", beside.map(|part| part * 100.0));
     measure.want("cost of checkpoints for a job that dirties 50 MB/s, per cent", slower_pct, 2.0);
     Ok(())
 }
@@ -129,9 +128,10 @@ fn recoveries(session: &Session<'_>, measure: &mut Measure) -> Result<()> {
         killed.push(answer_ms(&mut echo, Order::Kill { node: node() })?);
         cluster.order(&Order::Restart { node: node(), daemon_only: false })?;
     }
-    let mut row = Row::new("cat, with pipes to home");
-    row.value("link_back_ms", median(&healed)).value("host_killed_ms", median(&killed));
-    measure.rows.push(row);
+    measure
+        .row("cat, with pipes to home")
+        .value("link_back_ms", median(&healed))
+        .value("host_killed_ms", median(&killed));
     measure.want("from the link's return to the job's next output, ms", median(&healed), 500.0);
     measure.want("from the host's death to the job's next output, ms", median(&killed), 3000.0);
     Ok(())

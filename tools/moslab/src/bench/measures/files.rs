@@ -1,10 +1,10 @@
 //! Measures work on home's files: the same command in a shell that is away, and in one at home, in the order A-B-B-A.
 
-use super::super::plan::Topic;
-use super::super::results::{Measure, Row};
-use super::super::stats::median;
-use super::super::worker::Worker;
 use super::{Session, balancer};
+use crate::bench::plan::Topic;
+use crate::bench::results::{Measure, Row};
+use crate::bench::stats::median;
+use crate::bench::worker::Worker;
 use anyhow::Result;
 
 /// A command that is timed. It runs in `/srv`. `COUNT` stands for 10,000 and `MIB` for the plan's size, or for less with

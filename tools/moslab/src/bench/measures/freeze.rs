@@ -1,13 +1,13 @@
 //! Measures for how long the victim does not run, by its own clock, for different sizes, dirty rates, threads and
 //! contents.
 
-use super::super::memory::Kind;
-use super::super::moves::{Look, Moved, PLAIN, Runs};
-use super::super::plan::{ONE_SIZE_MIB, Plan, Topic};
-use super::super::results::{Measure, Row};
-use super::super::stats;
-use super::super::subject::Spec;
 use super::Session;
+use crate::bench::memory::Kind;
+use crate::bench::moves::{Look, Moved, PLAIN, Runs};
+use crate::bench::plan::{ONE_SIZE_MIB, Plan, Topic};
+use crate::bench::results::{Measure, Row};
+use crate::bench::stats;
+use crate::bench::subject::Spec;
 use anyhow::Result;
 
 /// Greatest freeze ÷ raw copy of the memory, for victims that write little.
@@ -26,7 +26,7 @@ pub fn measure(session: &Session<'_>) -> Result<Measure> {
     let mut found = Vec::new();
     for spec in specs(session.plan) {
         let Some(runs) = session.runs(Topic::Freeze, &spec, Look { twin: true, ..PLAIN })? else { continue };
-        let ratio = stats::median(&ratios(&runs));
+        let ratio = stats::median(ratios(&runs));
         let freeze_ms = runs.median(Moved::freeze_ms);
         measure.rows.push(row(&spec, &runs));
         measure.show(format!("freeze, {spec}, ms"), freeze_ms);

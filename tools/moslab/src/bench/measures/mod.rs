@@ -1,14 +1,11 @@
-//! The measures, one in each file.
+//! The measures.
 
 mod balancer;
-mod cpu;
+mod costs;
 mod families;
 mod faults;
 mod files;
 mod freeze;
-mod heaps;
-mod link;
-mod memory;
 mod queue;
 mod revisit;
 mod shares;
@@ -43,13 +40,13 @@ impl Session<'_> {
         match topic {
             Topic::Freeze => freeze::measure(self),
             Topic::Total => total::measure(self),
-            Topic::Heaps => heaps::measure(self),
+            Topic::Heaps => total::heaps(self),
             Topic::Revisit => revisit::measure(self),
             Topic::Slowdown => slowdown::measure(self),
-            Topic::Cpu => cpu::measure(self),
-            Topic::Memory => memory::measure(self),
+            Topic::Cpu => costs::cpu(self),
+            Topic::Memory => costs::memory(self),
             Topic::Start => start::measure(self),
-            Topic::Link => link::measure(self),
+            Topic::Link => total::link(self),
             Topic::Balancer => balancer::measure(self),
             Topic::Shares => shares::measure(self),
             Topic::Families => families::measure(self),

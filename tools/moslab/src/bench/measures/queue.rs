@@ -1,10 +1,10 @@
 //! Measures the batch queue against Slurm and `xargs`. Slurm gets fewer jobs, so rates and times per job are compared.
 
-use super::super::plan::Topic;
-use super::super::queues::{Ours, SBATCH, Slurm, Timer};
-use super::super::results::{Measure, Row};
-use super::super::stats::{median, ratio};
 use super::{Session, balancer};
+use crate::bench::plan::Topic;
+use crate::bench::queues::{Ours, SBATCH, Slurm, Timer};
+use crate::bench::results::Measure;
+use crate::bench::stats::{median, ratio};
 use anyhow::{Result, ensure};
 use queue_api::Spec;
 
@@ -89,7 +89,7 @@ impl Rivals<'_> {
     ) -> Result<[Option<f64>; N]> {
         eprintln!("moslab: queue: {name}, {} times", self.runs);
         let turns: Vec<_> = (0..self.runs).map(|_| turn()).collect::<Result<_>>()?;
-        Ok(std::array::from_fn(|at| median(&Vec::from_iter(turns.iter().filter_map(|turn| turn[at])))))
+        Ok(std::array::from_fn(|at| median(turns.iter().filter_map(|turn| turn[at]))))
     }
 
     fn array(&self, measure: &mut Measure) -> Result<()> {
@@ -103,9 +103,7 @@ impl Rivals<'_> {
                 self.slurm.map(|slurm| rate(slurm, of_slurm, 1, &format!("{SBATCH} --array 1-{of_slurm}")));
             Ok([per_s(&submit)?, per_s(&xargs)?, slurm.transpose()?])
         })?;
-        let mut row = Row::new(&name);
-        row.value("per_s", ours).value("slurm_per_s", slurm).value("xargs_per_s", xargs);
-        measure.rows.push(row);
+        measure.row(&name).value("per_s", ours).value("slurm_per_s", slurm).value("xargs_per_s", xargs);
         measure.want_at_least(format!("{name}: rate ÷ that of `xargs -P`"), against(ours, xargs), 0.7);
         measure.want_at_least(format!("{name}: rate ÷ Slurm's"), against(ours, slurm), 25.0);
         Ok(())
@@ -118,9 +116,7 @@ impl Rivals<'_> {
             let srun = self.slurm.map(|slurm| ms(slurm, "srun -Q -n1")).transpose()?;
             Ok([Some(ms(&self.ours.timer, "mosq submit --wait")?), srun])
         })?;
-        let mut row = Row::new(name);
-        row.value("time_ms", ours).value("slurm_ms", srun);
-        measure.rows.push(row);
+        measure.row(name).value("time_ms", ours).value("slurm_ms", srun);
         measure.want(format!("{name} ÷ the time of `srun`"), against(ours, srun), 0.25);
         Ok(())
     }
@@ -132,9 +128,7 @@ impl Rivals<'_> {
             let slurm = self.slurm.map(|slurm| rate(slurm, of_slurm, of_slurm, SBATCH)).transpose()?;
             Ok([Some(rate(&self.ours.timer, jobs, jobs, SBATCH)?), slurm])
         })?;
-        let mut row = Row::new(&name);
-        row.value("per_s", ours).value("slurm_per_s", slurm);
-        measure.rows.push(row);
+        measure.row(&name).value("per_s", ours).value("slurm_per_s", slurm);
         measure.want_at_least(format!("{name}: rate ÷ Slurm's"), against(ours, slurm), 5.0);
         Ok(())
     }
@@ -162,9 +156,11 @@ fn backlog(ours: &Ours<'_>, sizes: &Sizes, squeue_us: Option<f64>, measure: &mut
     for command in ["mosq list", "squeue"] {
         let ms = timer.ms("each", MOST_RUNS.into(), command)?;
         let (name, us) = (format!("`{command}` of {jobs} waiting jobs"), Some(ms * 1e3 / jobs as f64));
-        let mut row = Row::new(&name);
-        row.value("time_ms", Some(ms)).value("per_job_us", us).value("slurm_per_job_us", squeue_us);
-        measure.rows.push(row);
+        measure
+            .row(&name)
+            .value("time_ms", Some(ms))
+            .value("per_job_us", us)
+            .value("slurm_per_job_us", squeue_us);
         if command == "mosq list" {
             measure.want(
                 format!("{name}: time per job ÷ that of Slurm's `squeue`"),
@@ -179,11 +175,11 @@ fn backlog(ours: &Ours<'_>, sizes: &Sizes, squeue_us: Option<f64>, measure: &mut
     ensure!(waiting == tasks, "{waiting} tasks wait, and not {tasks}");
     let (name, many_ms) = (format!("{tasks} waiting tasks"), submission_ms()?);
     let memory_mb = Some(ours.daemon_mb()?);
-    let mut row = Row::new(&name);
-    row.value("daemon_mb", memory_mb)
+    measure
+        .row(&name)
+        .value("daemon_mb", memory_mb)
         .value("submit_ms", Some(many_ms))
         .value("submit_to_few_ms", Some(few_ms));
-    measure.rows.push(row);
     measure.want(format!("{name}, {jobs} of them in no array: the daemon's memory, MB"), memory_mb, 500.0);
     measure.want(format!("{name}: time of a submission ÷ that with few"), ratio(many_ms, few_ms), 1.1);
     Ok(())

@@ -1,13 +1,13 @@
 //! Measures the second visit to a node, which still has most of the process' memory.
 
-use super::super::cluster::Asked;
-use super::super::memory::Kind;
-use super::super::plan::Topic;
-use super::super::report;
-use super::super::results::{Measure, Row};
-use super::super::stats;
-use super::super::subject::{Spec, Subject};
 use super::Session;
+use crate::bench::cluster::Asked;
+use crate::bench::memory::Kind;
+use crate::bench::plan::Topic;
+use crate::bench::report;
+use crate::bench::results::{Measure, Row};
+use crate::bench::stats;
+use crate::bench::subject::{Spec, Subject};
 use anyhow::Result;
 
 const WANTED: f64 = 0.15;
@@ -25,7 +25,7 @@ pub fn measure(session: &Session<'_>) -> Result<Measure> {
     let spec = Spec { quiet: true, ..Spec::synthetic(Kind::Random, session.plan.size_mib) };
     let all = || (0..session.plan.repeat).map(|_| visits(session, &spec)).collect::<Result<Vec<_>>>();
     let Some(all) = session.attempt(Topic::Revisit, &spec, all)? else { return Ok(measure) };
-    let median = |of: fn(&Visits) -> f64| stats::median(&all.iter().map(of).collect::<Vec<_>>());
+    let median = |of: fn(&Visits) -> f64| stats::median(all.iter().map(of));
     let ratios: Vec<f64> = all.iter().filter_map(|v| stats::ratio(v.second.ms, v.first.ms)).collect();
     let mut row = Row::new(spec.to_string());
     row.subject = Some(spec.clone());

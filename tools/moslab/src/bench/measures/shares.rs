@@ -1,11 +1,11 @@
 //! Measures where jobs run that start on a busy home, with idle nodes beside it and nobody's help: the part of their CPU
 //! time that they spend at home. The jobs are what people start: scripts, builds, pools, databases, servers with clients.
 
-use super::super::plan::Topic;
-use super::super::results::{Measure, Row};
-use super::super::stats;
 use super::Session;
 use super::balancer::{Busy, has};
+use crate::bench::plan::Topic;
+use crate::bench::results::{Measure, Row};
+use crate::bench::stats;
 use anyhow::{Context, Result, bail};
 use std::fs;
 use std::time::Duration;
@@ -13,9 +13,6 @@ use std::time::Duration;
 /// Greatest part of the CPU time that a job may spend at home, and that part for a single process.
 const WANTED: f64 = 0.1;
 const WANTED_OF_ONE: f64 = 0.05;
-/// Most looks for the end of a job in the log, and the time between two.
-const LOOKS: u32 = 40;
-const LOOK_EVERY: Duration = Duration::from_millis(250);
 /// Files that the jobs use, in node 1's `/srv`. `STEPS` stands for the amount of work of one turn.
 const FILES: [(&str, &str); 15] = [
     ("short.sh", "for n in $(seq $((STEPS / 400))); do seq $n 30000 | sort -r | md5sum; done\n"),
@@ -200,13 +197,10 @@ fn run(session: &Session<'_>, command: &str) -> Result<Option<(f64, f64)>> {
     if session.plan.short {
         return Ok(None);
     }
-    for _ in 0..LOOKS {
-        if let Some((all, away)) = cpu_times(&cluster.log()?, &job) {
-            return Ok((all > 0.0).then(|| (all, 1.0 - away / all)));
-        }
-        std::thread::sleep(LOOK_EVERY);
-    }
-    bail!("the daemon has not logged its CPU time; leave MIGD_LOG unset, or at info")
+    let logged = crate::wait::until(Duration::from_secs(10), 250, || cpu_times(&cluster.log().ok()?, &job));
+    let (all, away) =
+        logged.context("the daemon has not logged its CPU time; leave MIGD_LOG unset, or at info")?;
+    Ok((all > 0.0).then(|| (all, 1.0 - away / all)))
 }
 
 /// The CPU time of a job that has ended, on all nodes and away, ms.

@@ -5,16 +5,16 @@
 //! writes that the kernel has to track. It also includes what any neighbour costs (caches, a hypervisor that takes the
 //! CPU away). The same job beside a raw copy, without a move, shows how much that is.
 
-use super::super::memory::Kind;
-use super::super::moves::{Look, Moved, PLAIN};
-use super::super::plan::Topic;
-use super::super::raw;
-use super::super::record::Record;
-use super::super::results::{Measure, Row};
-use super::super::stats;
-use super::super::subject::{Spec, Subject};
-use super::super::victim::unix_ns;
 use super::Session;
+use crate::bench::memory::Kind;
+use crate::bench::moves::{Look, Moved, PLAIN};
+use crate::bench::plan::Topic;
+use crate::bench::raw;
+use crate::bench::record::Record;
+use crate::bench::results::Measure;
+use crate::bench::stats;
+use crate::bench::subject::{Spec, Subject};
+use crate::bench::victim::unix_ns;
 use anyhow::Result;
 use std::time::Duration;
 
@@ -47,12 +47,12 @@ pub fn measure(session: &Session<'_>) -> Result<Measure> {
             "the job was frozen before anything could be measured: the move did not copy while it ran";
         session.leave_out(Topic::Slowdown, &spec, reason.into());
     }
-    let mut row = Row::new(spec.to_string());
-    row.subject = Some(spec.clone());
-    row.value("running_ms", stats::median(&running))
+    measure
+        .row(spec.to_string())
+        .about(&spec)
+        .value("running_ms", stats::median(&running))
         .ratios("before_to_during", &ratios)
-        .value("beside_raw_copy", stats::median(&beside.into_iter().flatten().flatten().collect::<Vec<_>>()));
-    measure.rows.push(row);
+        .value("beside_raw_copy", stats::median(beside.into_iter().flatten().flatten()));
     measure.want(format!("slow-down, {spec}"), stats::median(&ratios), WANTED);
     Ok(measure)
 }

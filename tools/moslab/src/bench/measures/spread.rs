@@ -1,9 +1,9 @@
 //! Measures how well three nodes are used by work that starts on one of them, with nobody's help.
 
-use super::super::plan::Topic;
-use super::super::results::{Measure, Row};
-use super::super::stats::median;
 use super::{Session, balancer, shares};
+use crate::bench::plan::Topic;
+use crate::bench::results::Measure;
+use crate::bench::stats::median;
 use anyhow::{Result, ensure};
 use std::path::Path;
 use std::process::{Command, Stdio};
@@ -78,11 +78,11 @@ fn compare(
         all.push(together.0);
     }
     let ratios: Vec<f64> = all.iter().zip(&one).map(|(all, one)| all / one).collect();
-    let mut row = Row::new(name);
-    row.value("one_node_ms", median(&one))
+    measure
+        .row(name)
+        .value("one_node_ms", median(&one))
         .value("three_nodes_ms", median(&all))
         .ratios("three_to_one", &ratios);
-    measure.rows.push(row);
     Ok(median(&ratios))
 }
 

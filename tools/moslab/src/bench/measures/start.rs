@@ -1,8 +1,8 @@
 //! Measures the time that `mosrun` adds to the start of a program.
 
-use super::super::plan::Topic;
-use super::super::results::{Measure, Row};
 use super::Session;
+use crate::bench::plan::Topic;
+use crate::bench::results::Measure;
 use anyhow::{Result, bail};
 
 /// Measures the start with and without `mosrun`.
@@ -10,11 +10,11 @@ pub fn measure(session: &Session<'_>) -> Result<Measure> {
     let what = "a program that ends at once, from its start to its end, medians of 40";
     let mut measure = Measure::new(Topic::Start, what);
     let (plain, mosrun) = (start_ms(session, &["true"])?, start_ms(session, &["mosrun", "true"])?);
-    let mut row = Row::new("true");
-    row.value("plain_ms", Some(plain))
+    measure
+        .row("true")
+        .value("plain_ms", Some(plain))
         .value("mosrun_ms", Some(mosrun))
         .value("mosrun_adds_ms", Some(mosrun - plain));
-    measure.rows.push(row);
     measure.show("time that `mosrun` adds, ms", Some(mosrun - plain));
     Ok(measure)
 }

@@ -1,0 +1,80 @@
+//! Chooses the PID of the next task of this PID namespace (`ns_last_pid` in pid_namespaces(7)). Needs root.
+
+use crate::exclusive_cpus::Spinners;
+use crate::fork::Side;
+use nix::errno::Errno;
+use nix::fcntl::{Flock, FlockArg};
+use std::fs::{self, File};
+use std::io;
+use std::os::unix::fs::FileExt;
+use std::time::Duration;
+
+/// The counter.
+pub const LAST: &str = "/proc/sys/kernel/ns_last_pid";
+/// Attempts to get the lock, and the pause between two. Any user can hold the lock, so it is not awaited for ever.
+const LOCK_TRIES: usize = 2000;
+const PAUSE: Duration = Duration::from_micros(500);
+
+/// Runs `make`, in which the task `maker` makes a task. That gets `pid` if the number is free.
+///
+/// Any other new task of the node would take `pid`, or one of the numbers behind it, which the next processes of the same
+/// job have on their host. So other tasks stand still where that is allowed, and the counter is put back afterwards.
+pub fn with<T>(pid: i32, maker: i32, spinners: &mut Spinners, make: impl FnOnce() -> T) -> io::Result<T> {
+    let counter = File::options().write(true).open(LAST)?;
+    let set = |last: i32| counter.write_all_at(last.to_string().as_bytes(), 0);
+    let _lock = lock(FlockArg::LockExclusiveNonblock);
+    let _exclusive = spinners.stop_all_but(maker);
+    let before = last()?;
+    set(pid - 1)?;
+    let made = make();
+    // A write to this file has just succeeded.
+    let _ = set(before);
+    Ok(made)
+}
+
+/// The number that was given out last.
+pub fn last() -> io::Result<i32> {
+    fs::read_to_string(LAST)?.trim().parse().map_err(io::Error::other)
+}
+
+/// Sets the counter to the number that `beyond` makes of its value, if any.
+pub fn skip(beyond: impl Fn(i32) -> Option<i32>) {
+    let wanted = || last().ok().and_then(&beyond);
+    if wanted().is_some() {
+        // If the counter cannot be set, no job can come home with new tasks either.
+        unchosen(|| wanted().map(|last| fs::write(LAST, last.to_string())));
+    }
+}
+
+/// Whether a process or thread has this number.
+pub fn is_in_use(pid: i32) -> bool {
+    nix::unistd::getpgid(Some(nix::unistd::Pid::from_raw(pid))) != Err(Errno::ESRCH)
+}
+
+/// Runs `make` while no caller of [`with`] has chosen a PID. A task that lives long would keep a job from its PID for good.
+pub fn unchosen<T>(make: impl FnOnce() -> T) -> T {
+    let _lock = lock(FlockArg::LockSharedNonblock);
+    make()
+}
+
+/// Like [`unchosen`], for a fork whose child shares the table of descriptors. The lock's descriptor is the parent's
+/// alone.
+pub fn unchosen_sharing(fork: impl FnOnce() -> Result<Side, Errno>) -> Result<Side, Errno> {
+    let lock = lock(FlockArg::LockSharedNonblock);
+    let side = fork()?;
+    if side == Side::Child {
+        std::mem::forget(lock);
+    }
+    Ok(side)
+}
+
+/// Starts a thread that lives long, by way of [`unchosen`].
+pub fn thread(name: &str, work: impl FnOnce() + Send + 'static) -> io::Result<()> {
+    unchosen(|| crate::threads::spawn(name, work)).map(drop)
+}
+
+fn lock(how: FlockArg) -> Option<Flock<File>> {
+    let attempt =
+        |_| Flock::lock(File::open(LAST).ok()?, how).inspect_err(|_| std::thread::sleep(PAUSE)).ok();
+    (0..LOCK_TRIES).find_map(attempt)
+}

@@ -1,0 +1,8 @@
+//! Credentials and sandboxes.
+
+pub mod act_as;
+pub mod as_user;
+mod capabilities;
+pub mod landlock;
+pub mod rights;
+pub mod seccomp;

@@ -1,0 +1,11 @@
+//! Looks at processes and threads: their relations, what they share, their limits and settings.
+
+pub(super) mod aio;
+pub mod family;
+pub mod limits;
+pub mod owners;
+pub(crate) mod parallel;
+pub mod process_settings;
+pub mod relations;
+pub mod shares;
+pub mod tree;

@@ -1,0 +1,99 @@
+//! Processes that open files refer to: receivers of their signals (`F_SETOWN`), pidfds, and files of `/proc/PID`. The
+//! image must contain these processes too.
+
+use super::tree;
+use crate::image::{FileKind, FilesImage, OpenFile, ProcessImage};
+use crate::inspect::{Blocker, Rules};
+use linux::proc::status::Status;
+
+/// `F_OWNER_TID` (linux/fcntl.h): the file's signals go to a thread.
+pub const OWNER_TID: i32 = 0;
+/// `F_OWNER_PID`: the file's signals go to a process.
+pub const OWNER_PID: i32 = 1;
+/// `F_OWNER_PGRP`: the file's signals go to a process group.
+pub const OWNER_PGRP: i32 = 2;
+
+/// Stands in the place of an owner's type for a process, a thread, or a child that has ended.
+const ANY: i32 = -1;
+
+/// Names references to processes outside a live family.
+pub fn outside(family: &[i32], files: &FilesImage, rules: Rules, blockers: &mut Vec<Blocker>) {
+    if files.files.iter().all(|file| file.owner.1 == 0 && referred(file) == 0) {
+        return;
+    }
+    let groups: Vec<i32> = tree::relations(family).iter().map(|relation| relation.pgid).collect();
+    let known = |kind: i32, id: i32| match kind {
+        OWNER_TID | ANY => {
+            let group = Status::read(id).ok().and_then(|status| status.decimal("Tgid"));
+            group.is_some_and(|group| family.contains(&(group as i32)))
+        }
+        OWNER_PID => family.contains(&id),
+        OWNER_PGRP => groups.contains(&id),
+        _ => false,
+    };
+    name_strangers(files, &known, rules, blockers);
+}
+
+/// Names references to processes that are not in the image.
+pub fn not_in_image(images: &[ProcessImage], rules: Rules, blockers: &mut Vec<Blocker>) {
+    let known = |kind: i32, id: i32| match kind {
+        OWNER_TID => images.iter().flat_map(|image| &image.threads).any(|thread| thread.tid == id),
+        OWNER_PID => images.iter().any(|image| image.pid == id),
+        OWNER_PGRP => images.iter().any(|image| image.pgid == id),
+        ANY => images.iter().any(|image| {
+            let zombie = image.zombies.iter().any(|zombie| zombie.pid == id);
+            zombie || image.pid == id || image.threads.iter().any(|thread| thread.tid == id)
+        }),
+        _ => false,
+    };
+    for image in images {
+        name_strangers(&image.files, &known, rules, blockers);
+    }
+}
+
+/// With [`Rules::Homed`], only pidfds go along. Receivers of signals are refused by themselves, or stay what they are.
+fn name_strangers(
+    files: &FilesImage,
+    known: &dyn Fn(i32, i32) -> bool,
+    rules: Rules,
+    blockers: &mut Vec<Blocker>,
+) {
+    for fd in &files.fds {
+        let Some(file) = files.files.get(fd.file as usize) else { continue };
+        let (kind, id, _) = file.owner;
+        if id != 0 && rules == Rules::Standalone && !known(kind, id) {
+            let whom = match kind {
+                OWNER_TID => "thread",
+                OWNER_PGRP => "process group",
+                _ => "process",
+            };
+            let what = format!("fd {}: its signals go to {whom} {id}, which is not saved with it", fd.fd);
+            blockers.push(Blocker { kind: "fd", what });
+        }
+        let id = referred(file);
+        let goes_along = rules == Rules::Standalone || matches!(file.kind, FileKind::Pidfd { .. });
+        if id != 0 && goes_along && !known(ANY, id) {
+            let name = match &file.kind {
+                FileKind::Pidfd { .. } => "a pidfd".into(),
+                _ => format!("{}, a file", String::from_utf8_lossy(&file.link)),
+            };
+            let what = format!(
+                "fd {}: {name} of process {id}, which is not {} with it",
+                fd.fd,
+                match rules {
+                    Rules::Standalone => "saved",
+                    Rules::Homed => "moved",
+                }
+            );
+            blockers.push(Blocker { kind: "fd", what });
+        }
+    }
+}
+
+/// The process or thread that a file is about; 0 if there is none.
+pub fn referred(file: &OpenFile) -> i32 {
+    match file.kind {
+        FileKind::Pidfd { pid } | FileKind::Proc { pid } => pid,
+        _ => 0,
+    }
+}

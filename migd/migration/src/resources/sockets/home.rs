@@ -1,0 +1,229 @@
+//! Decides which sockets stay at home while their job is away ([`staying`]), and makes further ones.
+
+use super::messages::SocketsStay;
+use crate::error::MoveError;
+use crate::job::deputies::Member;
+use crate::job::host_link::HostLink;
+use crate::job::{Job, Place};
+use crate::preflight::{self, Inventories};
+use crate::resources::interface::{Answered, Asked, HomeSide};
+use api::Blocker;
+use checkpoint::image::{FileKind, ProcessImage};
+use checkpoint::inspect::sockets::staying;
+use homefs::{HandleKind, HomeView};
+use linux::netdevice;
+use linux::proc::status::Status;
+use net::addresses::Addresses;
+use net::forwarded;
+use net::requests::{AddressRequest, NewSocket, Question, SocketRequest};
+use nix::errno::Errno;
+use nix::sys::socket::getsockopt;
+use nix::sys::socket::sockopt::PeerCredentials;
+use std::os::fd::{AsFd, BorrowedFd};
+use std::os::unix::ffi::OsStringExt;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use wire::session::{AT_HOME_ONLY, Reply};
+
+/// The job's addresses, and the facts that decide which of its sockets stay at home.
+#[derive(Default)]
+pub struct AtHome {
+    /// The other processes of the job, as the last order to move has named them.
+    pub relatives: Vec<i32>,
+    /// The job has come home for a new connection before, as that order has said.
+    pub is_client: bool,
+    /// A freeze has found a connection that the look before it had not.
+    connects_often: bool,
+    /// Sockets stay, so the guests need the filter that reports calls on them.
+    any_stay: bool,
+    /// The addresses that the job uses while it is away.
+    pub addresses: Arc<Addresses>,
+}
+
+/// Whether a socket is connected to `migd`. A `mosrun` within a job must be at home, and the daemon must learn its own PID.
+fn leads_to_daemon(socket: BorrowedFd<'_>) -> bool {
+    let program = |pid| {
+        let path = linux::proc::link(pid, "exe").ok()?;
+        Some(path.strip_suffix(b" (deleted)").unwrap_or(&path).to_vec())
+    };
+    let server = getsockopt(&socket, PeerCredentials).ok().and_then(|peer| program(peer.pid()));
+    server.is_some() && server == program(std::process::id() as i32)
+}
+
+impl HomeSide for AtHome {
+    fn prepare(&mut self, job: &Job, found: &Inventories) -> Result<(), MoveError> {
+        self.any_stay = preflight::leaves_sockets(found, &self.relatives);
+        if self.any_stay && job.has_checkpoints() {
+            let what = "a socket to another process, which a job with checkpoints cannot use away; files and pipes it can";
+            return Err(MoveError::Blocked(vec![Blocker { kind: "fd".into(), what: what.into() }]));
+        }
+        // A client is to connect from away. Its filter cannot be changed later, and makes all calls on sockets slower.
+        self.any_stay |= (self.is_client || self.connects_often) && !job.has_checkpoints();
+        Ok(())
+    }
+
+    fn announce(&self, target: &HostLink) {
+        if self.any_stay {
+            target.notify(SocketsStay);
+        }
+    }
+
+    fn hold(&mut self, _: &Job, images: &[ProcessImage]) -> Result<(), MoveError> {
+        self.addresses.keep(images);
+        Ok(())
+    }
+
+    fn answer(&mut self, job: &mut Job, asked: &Asked<'_>) -> Option<Answered> {
+        Some(self.reply(job, asked, asked.question.open()?))
+    }
+
+    /// Brings the job home if a program here calls one of its sockets.
+    fn attend(&mut self, job: &mut Job) {
+        if let Some(at) = self.addresses.caller() {
+            job.retreat(format!("somebody calls at its address {at}"));
+        }
+    }
+
+    fn stay_away(&mut self, _: &Job) {
+        self.addresses.take_back();
+    }
+
+    fn release(&mut self, _: &mut Job) {
+        self.addresses.clear();
+    }
+}
+
+impl AtHome {
+    fn reply(&mut self, job: &mut Job, asked: &Asked<'_>, question: Question) -> Answered {
+        Ok(Some(match question {
+            Question::Bind { thread, directory, endpoint } => {
+                let user = job.users.rights(endpoint.person)?.person.uid;
+                self.addresses.expect(thread, asked.file(directory)?, endpoint, user)?;
+                Reply::number(0)
+            }
+            Question::IsOwnSocket(place) => Reply::number(self.addresses.has_file(&asked.file(place)?)),
+            Question::Address(AddressRequest::Release(_)) if !close_old_sockets(job) => {
+                return Err(Errno::EBUSY);
+            }
+            Question::Address(request) => {
+                if matches!(request, AddressRequest::TryRoutePort(_)) {
+                    close_old_sockets(job);
+                }
+                self.addresses.answer(&request, |said| job.users.rights(said))?
+            }
+            Question::Socket { handle, request: SocketRequest::Await { sends } } => {
+                let file = asked.file(handle)?;
+                return asked.answer_later("socket", Errno::EAGAIN, move || forwarded::wait(file, sends));
+            }
+            Question::Socket { handle, request } => {
+                let (moves_bytes, reply) =
+                    (request.moves_bytes(), forwarded::answer(asked.view, handle, request)?);
+                let bytes = if moves_bytes { reply.result.max(reply.bytes.len() as i64) } else { 0 };
+                asked.host.traffic.bytes.fetch_add(bytes as u64, Ordering::Relaxed);
+                reply
+            }
+            Question::NewSocket(wanted) => self.make_socket(job, asked.view, &wanted)?,
+            Question::HasMultipath => Reply::number(
+                linux::socket::make(libc::AF_INET, libc::SOCK_STREAM, libc::IPPROTO_MPTCP).is_ok(),
+            ),
+        }))
+    }
+
+    /// Has the guest's deputy make a socket, or else another one of the same user.
+    fn make_socket(&mut self, job: &mut Job, view: &HomeView, wanted: &NewSocket) -> Result<Reply, Errno> {
+        let NewSocket { family, kind, ref options, ref to, person, owner } = *wanted;
+        let is_usual = matches!(
+            (family, kind),
+            (libc::AF_INET | libc::AF_INET6 | libc::AF_UNIX, libc::SOCK_STREAM | libc::SOCK_DGRAM)
+                | (libc::AF_NETLINK, libc::SOCK_RAW | libc::SOCK_DGRAM)
+        ) && to.len() <= size_of::<libc::sockaddr_un>()
+            && options.iter().all(forwarded::is_settable);
+        let has_checkpoints = job.has_checkpoints();
+        let Place::Away(away) = &mut job.place else { return Err(Errno::EINTR) };
+        // No checkpoint could have the socket.
+        if !is_usual || has_checkpoints {
+            return Err(AT_HOME_ONLY);
+        }
+        let fits = |pid| {
+            Status::read(pid).ok().and_then(|it| it.credentials(0)).is_some_and(|it| it.owner() == person)
+        };
+        let free = away.members.iter().filter(|member| !member.image.supplement.is_confined);
+        let mut deputies: Vec<i32> = free.map(|member| member.deputy.pid()).collect();
+        deputies.sort_by_key(|&pid| pid != owner);
+        let (mut made, server) = (None, if family == libc::AF_UNIX { &to[..] } else { &[] });
+        // A deputy that is stopped makes none.
+        let found = deputies.into_iter().filter(|&pid| fits(pid)).find_map(|pid| {
+            let reply =
+                away.have_done(pid, |deputy| deputy.make_socket([family, kind], server, &mut made)).ok()?;
+            Some((made.take()?, reply))
+        });
+        let socket = match found.ok_or(AT_HOME_ONLY)? {
+            (socket, Reply { result: 0, .. }) if leads_to_daemon(socket.as_fd()) => return Err(AT_HOME_ONLY),
+            (socket, Reply { result: 0, .. }) => socket,
+            // The server's queue is full, and the call may have to wait.
+            (_, Reply { result, .. }) if result == -i64::from(libc::EAGAIN) => return Err(AT_HOME_ONLY),
+            (_, refused) => return Ok(refused),
+        };
+        if family == libc::AF_NETLINK {
+            close_old_sockets(job);
+            netdevice::bind(socket.as_fd(), netdevice::port_of(to))?;
+        }
+        for option in options {
+            forwarded::set(socket.as_fd(), option).map_err(|_| AT_HOME_ONLY)?;
+        }
+        if matches!(family, libc::AF_INET | libc::AF_INET6) && !to.is_empty() {
+            let passed = close_old_sockets(job).then(|| self.addresses.pass_on(kind, to, socket.as_fd()));
+            passed.flatten().ok_or(AT_HOME_ONLY)?;
+        }
+        let handle = view.add_handle(socket, HandleKind::Stream).map_err(|_| AT_HOME_ONLY)?;
+
+        self.any_stay = true;
+        Ok(Reply { result: 0, bytes: view.handle_path(handle).into_os_string().into_vec() })
+    }
+
+    /// Has the sockets of frozen processes that stay be treated like pipes to others.
+    pub fn leave_sockets(&mut self, images: &mut [ProcessImage]) -> Result<(), MoveError> {
+        let tables: Vec<_> = images.iter().map(|image| (image.pid, &image.files)).collect();
+        let AtHome { relatives, any_stay, is_client, connects_often, .. } = self;
+        let mut staying = staying::among(&tables, *any_stay);
+        let internet = staying::of_internet(&tables, relatives, *is_client && *any_stay);
+        // Workers connect just after their start, when the balancer moves them. The next attempt knows of these sockets.
+        if !*any_stay && staying.len() + internet.len() > 0 {
+            // The connections of a script are gone by then, and it has new ones in the next freeze.
+            *connects_often = internet.iter().any(|one| !one.is_of_job);
+            return Err(MoveError::Unsettled);
+        }
+        staying.extend(internet.iter().map(|one| one.ino));
+        for file in images.iter_mut().flat_map(|image| &mut image.files.files) {
+            if matches!(file.kind, FileKind::Socket { .. }) && staying.contains(&file.stat.1) {
+                file.kind = FileKind::Pipe { internal: false };
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Has the deputies close the sockets that they had when the job left, as these have their addresses too. `false`: a
+/// deputy cannot do so at present.
+fn close_old_sockets(job: &mut Job) -> bool {
+    let Place::Away(away) = &mut job.place else { return false };
+    let close = |Member { deputy, image, carried, .. }: &mut Member| {
+        let is_open = |fd: &i32| linux::proc::link(deputy.pid(), &format!("fd/{fd}")).is_ok();
+        let old: Vec<i32> =
+            old_sockets(image).filter(|fd| !carried.fds.contains_key(fd)).filter(is_open).collect();
+        old.is_empty() || deputy.is_killed() || !deputy.is_stopped() && deputy.close_fds(&old).is_ok()
+    };
+    !away.members.is_empty() && away.members.iter_mut().all(close)
+}
+
+/// Descriptors of sockets that have gone along, which the deputy keeps until the process is home again or gives an address up.
+pub fn old_sockets(image: &ProcessImage) -> impl Iterator<Item = i32> {
+    let is_socket = |file: u32| {
+        image
+            .files
+            .files
+            .get(file as usize)
+            .is_some_and(|file| matches!(file.kind, FileKind::MovingSocket | FileKind::RouteSocket))
+    };
+    image.files.fds.iter().filter(move |fd| is_socket(fd.file)).map(|fd| fd.fd)
+}

@@ -1,0 +1,139 @@
+//! The calls of guests on sockets.
+
+mod connections;
+mod devices;
+mod forwarded;
+pub mod internet;
+mod transfers;
+mod unix;
+
+use super::messages::SocketsStay;
+use crate::resources::interface::HostSide;
+use crate::stay::Stay;
+use crate::syscalls::hooks::SupervisorHooks;
+use crate::syscalls::policy::{Rule, What};
+use crate::syscalls::{Handler, Outcome, Supervision, Verdict, errno_of};
+use checkpoint::image::ProcessImage;
+use linux::process_vm as memory;
+use linux::seccomp::{Answer, Call};
+use net::own_addresses::OwnAddresses;
+use nix::errno::Errno;
+use std::time::Instant;
+use wire::parcel::Parcel;
+
+/// The addresses that home holds for the guests.
+#[derive(Default)]
+pub struct OnHost(OwnAddresses);
+
+impl HostSide for OnHost {
+    fn hear(&self, stay: &Stay, notice: &Parcel) {
+        if let Some(SocketsStay) = notice.open() {
+            stay.left_at_home.lock().sockets = true;
+        }
+    }
+
+    fn arrive(&self, guests: &[(i32, &ProcessImage)]) -> anyhow::Result<()> {
+        self.0.bring(guests.iter().copied());
+        Ok(())
+    }
+
+    fn has_untold_closes(&self) -> bool {
+        self.0.may_be_closed()
+    }
+
+    fn await_closes(&self, hooks: &dyn SupervisorHooks, _: Instant) {
+        let told = self.0.lock().release_closed().map(|release| hooks.tell(release.into()));
+        // The addresses are not locked meanwhile, as no answer comes if the guests leave.
+        let _ = told.map(|()| hooks.ask(Parcel::barrier()));
+    }
+
+    /// The next node learns the addresses from the images.
+    fn report_closes(&self, are_frozen: bool, tell: &dyn Fn(Parcel)) {
+        if !are_frozen {
+            self.0.release_closed(|release| tell(release.into()));
+        }
+    }
+}
+
+impl Handler for OnHost {
+    fn screen(&self, calls: &Supervision, call: &Call, rule: &Rule) -> Option<Verdict> {
+        Some(match rule.what {
+            _ if rule.names_socket()
+                && calls.hooks.lacks_sockets()
+                && forwarded::names_file_of_home(calls, call) =>
+            {
+                Verdict::Ask(What::HomeSocket)
+            }
+            What::HomeSocket => Verdict::NATIVE,
+            What::SetOption if internet::carries_option(call) => Verdict::NATIVE,
+            What::Network if internet::is_plainly_native(call) => Verdict::NATIVE,
+            What::Network => Verdict::Ask(What::Network),
+            What::Ioctl if devices::is_asked_by(call) => Verdict::Ask(What::Ioctl),
+            _ => return None,
+        })
+    }
+
+    fn decide(&self, calls: &Supervision, call: &Call, what: What) -> Outcome {
+        calls.on_descriptor(call, |name, guest| {
+            let decide = || internet::decide(call, name, guest, &*calls.hooks, &self.0);
+            match what {
+                What::HomeSocket => forwarded::on_home_socket(calls, call, name, guest),
+                What::Ioctl => devices::on_net_device(calls, call, guest),
+                _ if call.nr == libc::SYS_bind => calls.once(call, decide),
+                _ => match decide() {
+                    Outcome::Retreat(reason)
+                        if calls.hooks.lacks_sockets() && internet::needs_home_socket(&reason) =>
+                    {
+                        connections::connect_through_home(calls, call, name, guest)
+                            .unwrap_or(Outcome::Retreat(reason))
+                    }
+                    outcome => outcome,
+                },
+            }
+        })
+    }
+}
+
+/// Most messages of one sendmmsg(2) (`UIO_MAXIOV`).
+const MAX_MESSAGES: u64 = 1024;
+
+/// The address in the arguments of a call that sends or connects: where it is, and its length.
+pub fn receiver(call: &Call) -> Result<Option<(u64, usize)>, Errno> {
+    /// `struct msghdr`, and `struct mmsghdr` around it.
+    const HEADER: usize = 56;
+    const HEADER_AND_LENGTH: u64 = 64;
+    let of_header = |at: u64| {
+        let mut header = [0; HEADER];
+        memory::read(call.tid, at, &mut header)?;
+        let name = u64::from_le_bytes(header[..8].try_into().expect("eight bytes"));
+        let length = u32::from_le_bytes(header[8..12].try_into().expect("four bytes"));
+        Ok((name != 0 && length != 0).then_some((name, length as usize)))
+    };
+    match call.nr {
+        libc::SYS_sendmsg => of_header(call.args[1]),
+        libc::SYS_sendmmsg => {
+            let headers = 0..(call.args[2] & 0xffff_ffff).min(MAX_MESSAGES);
+            let mut found = headers.map(|index| of_header(call.args[1] + index * HEADER_AND_LENGTH));
+            found.find(|one| !matches!(one, Ok(None))).unwrap_or(Ok(None))
+        }
+        libc::SYS_sendto => Ok(Some((call.args[4], call.args[5] as u32 as usize)).filter(|&(at, _)| at != 0)),
+        _ => Ok(Some((call.args[1], call.args[2] as u32 as usize))),
+    }
+}
+
+/// The outcome of a bind(2) that home has refused.
+pub fn refusal(result: i64) -> Outcome {
+    match errno_of(result) {
+        Errno::ENOBUFS => Outcome::Retreat("bind of an address that home cannot hold for the job".into()),
+        errno => Outcome::Answer(Answer::Error(errno)),
+    }
+}
+
+/// Waits until home has closed what the guests have closed so far. The kernel tells of that in the background.
+pub fn await_closes(hooks: &dyn SupervisorHooks) {
+    hooks.close_stale_copies();
+    if let Some(view) = hooks.view() {
+        view.send_all_closes();
+        view.await_closes();
+    }
+}

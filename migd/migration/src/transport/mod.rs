@@ -1,6 +1,0 @@
-//! The connections between two shepherds.
-
-pub mod chunks;
-pub mod link;
-pub mod page_streams;
-pub mod shared_memory;

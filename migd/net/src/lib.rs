@@ -1,0 +1,11 @@
+//! The sockets of guests, on both sides.
+//!
+//! A guest has a loopback device of its own, and home holds each of its addresses for it ([`addresses`] at home, [`own_addresses`] on
+//! the host). A socket that leads out of the job stays at home, which makes the guest's calls on it ([`forwarded`]).
+
+#![forbid(unsafe_code)]
+pub mod addresses;
+pub mod forwarded;
+pub mod options;
+pub mod own_addresses;
+pub mod requests;

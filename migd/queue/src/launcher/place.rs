@@ -1,0 +1,82 @@
+//! What a run shares with its steps: the control group, the scratch folder, the ranks, and the variables that they all get.
+
+use super::files::Scratch;
+use super::group::Group;
+use crate::link::Work;
+use queue_api::{Exit, Share, StepEntry, Text, journal};
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeSet;
+use std::rc::Rc;
+
+/// What a run has in common with its steps.
+pub struct Place {
+    pub work: Rc<Work>,
+    pub group: Group,
+    pub scratch: Scratch,
+    pub steps: Steps,
+}
+
+/// The variables that the launcher gives to all processes of a share.
+pub fn own_variables(scratch: &Scratch, share: &Share, has_gpus: bool) -> Vec<Text> {
+    let list = |numbers: &Vec<u32>| numbers.iter().map(u32::to_string).collect::<Vec<_>>().join(",");
+    let gpus = share.counted.get("gpu").map(list).or(has_gpus.then(String::new));
+    let name = |kind: &str| kind.replace(|letter: char| !letter.is_ascii_alphanumeric(), "_").to_uppercase();
+    let counted =
+        share.counted.iter().map(|(kind, numbers)| format!("MOSQ_RESOURCE_{}={}", name(kind), list(numbers)));
+    let all = counted.chain(gpus.map(|gpus| format!("CUDA_VISIBLE_DEVICES={gpus}")));
+    all.map(Text::from)
+        .chain(["TMPDIR", journal::FOLDER].map(|name| {
+            Text([name.as_bytes(), b"=", scratch.folder.as_os_str().as_encoded_bytes()].concat())
+        }))
+        .collect()
+}
+
+/// The variable that a process has unless its user has set it. A quota does not show in the number of CPUs, so libraries would start a
+/// thread for each of the node's. OpenMP, OpenBLAS, MKL and nproc(1) read this one.
+pub fn threads_variable(share: &Share) -> Text {
+    format!("OMP_NUM_THREADS={}", share.cpus).into()
+}
+
+impl Place {
+    /// What is new in the run's journal.
+    pub fn new_steps(&self) -> Option<Vec<StepEntry>> {
+        let mut offset = self.steps.read.get();
+        let news = journal::read(&self.scratch.folder, self.work.owner.uid, &mut offset);
+        self.steps.read.set(offset);
+        (!news.is_empty()).then_some(news)
+    }
+
+    /// All of it, as the server may have missed news.
+    pub fn all_steps(&self) -> Vec<StepEntry> {
+        journal::read(&self.scratch.folder, self.work.owner.uid, &mut 0)
+    }
+}
+
+/// The ranks that a launcher has started in one run, and how far it knows the steps that the run has begun.
+#[derive(Default)]
+pub struct Steps {
+    pub leaders: RefCell<BTreeSet<i32>>,
+    pub last_exit: Cell<Option<Exit>>,
+    /// How much of the journal has been read.
+    read: Cell<usize>,
+}
+
+impl Steps {
+    /// The ranks that run.
+    pub fn leaders(&self) -> Vec<i32> {
+        self.leaders.borrow().iter().copied().collect()
+    }
+
+    /// Kills the ranks, also those that have not entered the run's group yet.
+    pub fn kill(&self) {
+        self.leaders().into_iter().for_each(|pid| _ = linux::wait::kill(pid, libc::SIGKILL));
+    }
+
+    /// Signals the process groups of those among these ranks that run.
+    pub fn signal(&self, pids: &[i32], signal: i32) {
+        for pid in pids.iter().filter(|pid| self.leaders.borrow().contains(pid)) {
+            // It may not lead its group yet.
+            let _ = linux::wait::kill(-pid, signal).or_else(|_| linux::wait::kill(*pid, signal));
+        }
+    }
+}

@@ -1,0 +1,97 @@
+//! Starts a run's first process, with its variables and its files for input and output.
+
+use super::Launcher;
+use super::place::{Place, own_variables, threads_variable};
+use super::spawn::{Child, Plan, Stream};
+use crate::link::{Part, Work};
+use nix::fcntl::OFlag;
+use queue_api::{Dialect, Program, Text, pattern, variables};
+use std::ffi::OsStr;
+use std::io;
+use std::path::PathBuf;
+
+/// The path that a pattern such as `slurm-%j.out` stands for.
+fn path_of(place: &Place, part: &Part, name: &Text) -> PathBuf {
+    let (placement, work) = (&part.placement, &place.work);
+    let (task, number, node) =
+        (placement.task, placement.number, (placement.shares[part.share].node.as_str(), 0));
+    let values = pattern::Values {
+        task,
+        number,
+        name: &work.spec.name,
+        user: &work.owner.name,
+        node,
+        step: None,
+        rank: 0,
+    };
+    pattern::expand(name, &values).path().into()
+}
+
+/// Starts the job's command or script.
+pub fn start(launcher: &Launcher, place: &Place, part: &Part) -> io::Result<Child> {
+    let Place { work, group, scratch, .. } = place;
+    let (launch, placement) = (&work.launch, &part.placement);
+    let (script, host_file) = (Text::from(scratch.script()), Text::from(scratch.host_file()));
+    let hosts = (launch.dialect == Dialect::GridEngine).then(|| variables::host_file(placement, &work.spec));
+    let (words, text): (Vec<&Text>, _) = match &launch.program {
+        Program::Script { interpreter, text, arguments, .. } => {
+            (interpreter.iter().chain([&script]).chain(arguments).collect(), Some(text))
+        }
+        Program::Command(words) => (words.iter().collect(), None),
+        Program::Allocation => Default::default(),
+    };
+    let told = variables::of_task(
+        placement,
+        &work.spec,
+        launch,
+        Some(0),
+        text.map(|_| &script),
+        hosts.as_ref().map(|_| &host_file),
+        Some(&scratch.folder.clone().into()),
+    );
+    let share = &placement.shares[part.share];
+    let threads = threads_variable(share);
+    let own = own_variables(scratch, share, launcher.has_gpus());
+
+    let files = [
+        (script.path(), text.map(|text| &text.0[..])),
+        (host_file.path(), hosts.as_ref().map(String::as_bytes)),
+    ];
+    let writes = OFlag::O_WRONLY
+        | OFlag::O_CREAT
+        | OFlag::O_APPEND
+        | if launch.append { OFlag::empty() } else { OFlag::O_TRUNC };
+    let (stdout, stderr) =
+        (path_of(place, part, &launch.stdout), launch.stderr.as_ref().map(|name| path_of(place, part, name)));
+    let stderr =
+        stderr.filter(|stderr| *stderr != stdout).map_or(Stream::Same, |stderr| Stream::File(stderr, writes));
+    let stdin = launch.stdin.as_ref().map_or("/dev/null".into(), |name| path_of(place, part, name));
+    let plan = Plan {
+        group: Some(group),
+        variables: [&threads].into_iter().chain(&launch.environment).chain(&told).chain(&own).collect(),
+        waits_for_move: share.node != launcher.node,
+        umask: launch.umask,
+        streams: [Stream::File(stdin, OFlag::O_RDONLY), Stream::File(stdout, writes), stderr],
+        makes: [(&*scratch.folder, None)]
+            .into_iter()
+            .chain(files.into_iter().filter(|(_, bytes)| bytes.is_some()))
+            .collect(),
+        ..Plan::of(&work.owner, words.into_iter().map(Text::os), launch.folder.path())
+    };
+    plan.spawn()
+}
+
+/// Adds text to the job's errors.
+pub async fn tell_user(place: &Place, part: &Part, line: &str) {
+    let Work { launch, owner, .. } = &*place.work;
+    let errors = path_of(place, part, launch.stderr.as_ref().unwrap_or(&launch.stdout));
+    let streams = [
+        Stream::Null,
+        Stream::File(errors, OFlag::O_WRONLY | OFlag::O_APPEND | OFlag::O_NONBLOCK),
+        Stream::Null,
+    ];
+    let plan = Plan { streams, ..Plan::of(owner, ["echo", line].map(OsStr::new), launch.folder.path()) };
+    if let Ok(mut child) = plan.spawn() {
+        child.wait().await;
+    }
+}

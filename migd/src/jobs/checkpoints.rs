@@ -1,0 +1,80 @@
+//! Which processes of jobs get checkpoints, how often, and where.
+
+use super::Jobs;
+use api::Checkpointing;
+use migration::notice::FileId;
+use std::path::Path;
+use std::time::Instant;
+use wire::control::{Destination, HomeOrder, Owner, Plan};
+
+impl Jobs {
+    fn wish_of(&self, pid: i32) -> Option<&Checkpointing> {
+        self.job_of(pid)?.spec.checkpoints.as_ref()
+    }
+
+    /// The first process of the subtree with checkpoints to which a process belongs.
+    pub fn checkpointed_with(&self, pid: i32) -> Option<i32> {
+        let above = |pid: &i32| Some(self.processes.get(pid)?.parent);
+        // The number of processes bounds the walk, whatever parents `/proc` has shown.
+        let line = std::iter::successors(Some(pid), above).take(self.processes.len() + 1);
+        line.filter(|&pid| self.wish_of(pid).is_some()).last()
+    }
+
+    /// Whether a process runs on this node and gets checkpoints.
+    pub fn has_checkpoints_at_home(&self, pid: i32) -> bool {
+        self.has_at_home(pid) && self.checkpointed_with(pid).is_some()
+    }
+
+    /// The first processes of all subtrees with checkpoints.
+    pub fn checkpointed(&self) -> Vec<i32> {
+        if self.jobs.values().all(|job| job.spec.checkpoints.is_none()) {
+            return Vec::new();
+        }
+        let is_first = |pid: &i32| self.checkpointed_with(*pid) == Some(*pid);
+        let own =
+            self.processes.values().filter(|one| one.place.root().is_none_or(|root| root == one.kept.pid));
+        own.map(|one| one.kept.pid).filter(is_first).collect()
+    }
+
+    /// The place in `folder` for the checkpoints of a subtree.
+    pub fn destination_in(&self, pid: i32, folder: &str, owner: Owner) -> Option<Destination> {
+        let process = &self.processes.get(&pid)?.kept;
+        let job = self.jobs.get(&process.job)?;
+        let [stdin, stdout] = job.spec.stdin_and_stdout;
+        let (job, streams) =
+            (job.label(), checkpoint::image::streams::Streams([stdin, stdout, job.spec.stderr]));
+        let name = checkpoint::series::store::series_name(&job, &self.home, pid, process.start_time);
+        Some(Destination { folder: Path::new(folder).join(name), job, keep: None, owner, streams })
+    }
+
+    pub fn plan_of(&self, pid: i32) -> Option<Plan> {
+        let wish = self.wish_of(pid).filter(|_| self.checkpointed_with(pid) == Some(pid))?;
+        let owner = self.job_of(pid)?.owner.clone()?;
+        let destination =
+            Destination { keep: Some(wish.keep), ..self.destination_in(pid, &wish.folder, owner)? };
+        let start_time = self.processes.get(&pid)?.kept.start_time;
+        Some(Plan { start_time, every_ms: wish.every_ms, restarts: wish.restarts, destination })
+    }
+
+    /// The order that has the shepherd of a process take its job's checkpoints.
+    pub fn checkpoint_order(&self, pid: i32) -> Option<HomeOrder> {
+        let (plan, since) = (self.plan_of(pid)?, self.processes.get(&pid)?.checkpointed.elapsed());
+        Some(HomeOrder::Plan { due_in_ms: plan.every_ms.saturating_sub(since.as_millis() as u64), plan })
+    }
+
+    /// Records that a checkpoint of the subtree of `root` has ended.
+    pub fn checkpoint_ended(&mut self, root: i32, now: Instant) {
+        self.processes.entry(root).and_modify(|process| process.checkpointed = now);
+    }
+
+    /// Records the streams of a job that has started again from a checkpoint. `replaced`: its old pipes, each with the new one.
+    pub fn restarted(&mut self, pid: i32, stderr: Option<FileId>, replaced: &[[FileId; 2]]) {
+        let Some(job) = self.processes.get(&pid).and_then(|one| self.jobs.get_mut(&one.kept.job)) else {
+            return;
+        };
+        job.spec.stderr = stderr;
+        for stream in job.spec.stdin_and_stdout.iter_mut().flatten() {
+            *stream = replaced.iter().find(|[old, _]| old == stream).map_or(*stream, |[_, new]| *new);
+        }
+    }
+}

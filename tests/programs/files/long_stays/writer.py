@@ -1,0 +1,10 @@
+def make(name):
+    with open("disk/" + name, "wb+") as file: os.posix_fallocate(file.fileno(), 0, 3 << 20)
+    return open("disk/" + name, "rb")
+wait("0")
+kept = make("kept")
+make("first").read(1)
+wait("made")
+for _ in range(5): make("next").read(1); os.unlink("disk/next")
+wait("end")
+print(len(kept.read()), os.fstat(kept.fileno()).st_nlink)

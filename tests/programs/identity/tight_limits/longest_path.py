@@ -1,0 +1,11 @@
+import ctypes
+libc = ctypes.CDLL(None)
+wait("0")
+for _ in range(30): os.mkdir("d" * 200); os.chdir("d" * 200)
+folder, file = os.open(".", 0), os.open("file", os.O_CREAT | os.O_RDWR)
+server = socket.socket(socket.AF_UNIX); server.bind("socket"); server.listen()
+watcher = libc.inotify_init1(os.O_NONBLOCK); libc.inotify_add_watch(watcher, b"file", 2)
+os.chdir("/")
+for name in "123": wait(name)
+os.fchdir(folder); os.write(file, b"kept"); socket.socket(socket.AF_UNIX).connect("socket")
+print(open("file").read(), len(os.read(watcher, 99)))

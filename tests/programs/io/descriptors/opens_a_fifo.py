@@ -1,0 +1,12 @@
+import ctypes, signal
+c = ctypes.CDLL(None, use_errno=True)
+os.mkfifo("fifo")
+signal.signal(signal.SIGALRM, lambda *_: None)
+signal.siginterrupt(signal.SIGALRM, False)
+wait("0")
+signal.setitimer(signal.ITIMER_REAL, 0.05, 0.05)
+print(os.read(c.open(b"fifo", os.O_RDONLY), 9))
+wait("1")
+signal.siginterrupt(signal.SIGALRM, True)
+print(c.open(b"fifo", os.O_RDONLY), ctypes.get_errno())
+signal.setitimer(signal.ITIMER_REAL, 0)

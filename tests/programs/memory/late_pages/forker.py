@@ -1,0 +1,10 @@
+import mmap, zlib
+home = os.readlink("/proc/self/ns/pid")
+memory = mmap.mmap(-1, 8 << 20, mmap.MAP_PRIVATE); memory.write(os.urandom(8 << 20)); before = zlib.crc32(memory)
+def resident(): return int(open("/proc/self/status").read().split("RssAnon:")[1].split()[0])
+whole = resident()
+open("filled", "w").close()
+while os.readlink("/proc/self/ns/pid") == home: time.sleep(0.01)
+if os.fork(): os.wait()
+else: print(resident() < whole - 1024)
+print(zlib.crc32(memory) == before)

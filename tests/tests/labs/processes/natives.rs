@@ -1,0 +1,257 @@
+//! Tests processes that a job makes while it is away: they run there, go home with it, and are seen and reached from home.
+
+use std::fs;
+use systest::lab::{Lab, Running, wait_for};
+
+/// Starts a script as a job, which goes to node 2 before it does anything.
+fn start_away(lab: &Lab, shell: &str, text: &str) -> Running {
+    let script = format!("while [ ! -e /srv/jobs/go ]; do :; done\n{text}");
+    lab.put("jobs/script", script);
+    let running =
+        lab.start("node1", &format!("cd /srv/jobs && mosrun -J away {shell} script; echo status $?"));
+    lab.await_job("node1", "away");
+    lab.migrate("away", "node2");
+    lab.put("jobs/go", b"");
+    running
+}
+
+fn is_away(lab: &Lab) -> bool {
+    lab.job("node1", "away").is_some_and(|job| job["node"] == "node2")
+}
+
+#[test]
+fn children_programs_and_pipes_stay_away() {
+    let lab = still_lab!(3);
+    let text = "
+i=0
+while [ $i -lt 40 ]; do
+    /bin/true && x=$(echo $i | cat | tr 0-9 a-j) && echo $x
+    i=$((i + 1))
+done
+ls -ld . | cut -d ' ' -f 3
+python3 -c 'import subprocess; print(subprocess.run([\"sort\", \"-r\"], input=b\"1\\n3\\n2\\n\", capture_output=True).stdout)'
+touch made; until [ -e seen ]; do sleep 0.05; done
+";
+    let running = start_away(&lab, "bash", text);
+    let seen = lab.srv("node1", "jobs/seen");
+    lab.await_file("jobs/made");
+    assert!(is_away(&lab), "it came home: {:?}", lab.job("node1", "away"));
+    fs::write(seen, b"").expect("written");
+    let letters =
+        |i: usize| i.to_string().bytes().map(|digit| char::from(digit - b'0' + b'a')).collect::<String>();
+    let wanted: String = (0..40).map(|i| letters(i) + "\n").collect();
+    assert_eq!(running.end().ok(), wanted + "root\nb'3\\n2\\n1\\n'\nstatus 0\n");
+}
+
+/// Programs that were started by the ones that came from home, before and while they move on.
+#[test]
+fn a_process_from_home_runs_another_program_where_it_is() {
+    let lab = still_lab!(3);
+    let second = "echo second $1; trap 'echo asked; : >/srv/jobs/end' USR1; echo $$ > /srv/jobs/pid; until [ -e /srv/jobs/end ]; do sleep 0.02; done\n\
+                  exec 3<&-; exec grep -c . /srv/jobs/second";
+    lab.put("jobs/second", second);
+    let running =
+        start_away(&lab, "sh", "exec 3<script; cd /; umask 027; exec bash /srv/jobs/second $$; exit 9");
+    let pid = wait_for("the second program", || {
+        fs::read_to_string(lab.srv("node1", "jobs/pid")).ok()?.trim().parse::<i32>().ok()
+    });
+    assert!(is_away(&lab), "it came home: {:?}", lab.job("node1", "away"));
+    assert_eq!(lab.job("node1", "away").expect("it runs")["pid"], pid);
+    for to in ["node3", "home", "node2", "node3"] {
+        lab.migrate("away", to);
+        if to == "home" {
+            let seen = lab.sh("node1", &format!("readlink /proc/{pid}/exe; grep Umask /proc/{pid}/status"));
+            assert!(seen.stdout.ends_with("/bash\nUmask:\t0027\n"), "{}", seen.stdout);
+        }
+    }
+    lab.sh("node1", &format!("kill -USR1 {pid}")).ok();
+    assert_eq!(running.end().ok(), format!("second {pid}\nasked\n2\nstatus 0\n"));
+}
+
+/// Pairs of sockets from home and from a host, with messages in them, one end closed, and one that a child has.
+const PAIRS: &str = include_str!("../../../programs/processes/natives/pairs.py");
+
+#[test]
+fn pairs_of_sockets_go_along() {
+    let lab = still_lab!(3);
+    lab.put("jobs/pairs.py", PAIRS);
+    let running = lab.start("node1", "cd /srv/jobs && mosrun -J away python3 pairs.py; echo status $?");
+    lab.await_job("node1", "away");
+    for (name, to) in [("first", "node2"), ("second", "home"), ("third", "node2"), ("fourth", "node3")] {
+        lab.await_file(&format!("jobs/{name}"));
+        if name == "second" {
+            assert!(is_away(&lab), "it came home: {:?}", lab.job("node1", "away"));
+        }
+        lab.migrate("away", to);
+        lab.put(&format!("jobs/{name}.on"), b"");
+    }
+    let wanted =
+        "A\nSECOND\nTHIRD\nFOURTH\nb'from home' b'one' b'two' b'last words' b''\nwould wait\n7\nstatus 0\n";
+    assert_eq!(running.end().ok(), wanted);
+}
+
+/// Counts in a file under a lock of each kind. With an argument, holds a lock at its end.
+const LOCKS: &str = include_str!("../../../programs/processes/natives/locks.py");
+
+/// Waits for a lock with a limit of time, and then for ever.
+const WAITS: &str = include_str!("../../../programs/processes/natives/waits.py");
+
+#[test]
+fn files_are_locked_at_home() {
+    let lab = still_lab!(3);
+    lab.put("jobs/locks.py", LOCKS);
+    lab.put("jobs/count", "0");
+    let running = start_away(&lab, "sh", "python3 locks.py hold & python3 locks.py && wait");
+    // The same at home, at the same time.
+    lab.sh("node1", "cd /srv/jobs && exec python3 locks.py").ok();
+    lab.await_file("jobs/holds");
+    wait_for("all to have counted", || {
+        (fs::read_to_string(lab.srv("node1", "jobs/count")).ok()? == "180").then_some(())
+    });
+    assert!(is_away(&lab), "it came home: {:?}", lab.job("node1", "away"));
+    let taken = |code| {
+        assert_eq!(lab.sh("node1", "flock -n /srv/jobs/held true").status, code);
+        let own = "python3 -c \"import fcntl; fcntl.lockf(open('/srv/jobs/mine', 'w'), 6, 1, 14)\"";
+        assert_eq!(lab.sh("node1", own).status, code);
+    };
+    taken(1);
+    lab.migrate("away", "node3");
+    taken(1);
+    // The others wait on another node, until both locks are free.
+    lab.put("jobs/waits.py", WAITS);
+    let waits = lab.start("node1", "cd /srv/jobs && mosrun -J waits python3 waits.py | tee waited");
+    lab.await_job("node1", "waits");
+    lab.migrate("waits", "node2");
+    lab.migrate("away", "home");
+    taken(1);
+    lab.await_text("jobs/waited", "late\nlate\n");
+    assert_eq!(lab.job("node1", "waits").expect("it waits")["node"], "node2");
+    lab.put("jobs/end", b"");
+    assert_eq!(waits.end().ok(), "late\nlate\nmine\nmine\n");
+    assert_eq!(running.end().ok(), "status 0\n");
+    taken(0);
+}
+
+#[test]
+fn a_child_that_stays_is_seen_and_reached_at_home() {
+    let lab = still_lab!(3);
+    let running = start_away(&lab, "sh", "sleep 1000 & echo $! > child; wait $!; echo ended $?");
+    let child = wait_for("the child's number", || {
+        fs::read_to_string(lab.srv("node1", "jobs/child")).ok()?.trim().parse::<i32>().ok()
+    });
+    let shown = || lab.sh("node1", &format!("ps -o ppid= -p {child}")).stdout;
+    wait_for("the child to be shown at home", || (!shown().trim().is_empty()).then_some(()));
+    let parent = lab.job("node1", "away").expect("it runs")["pid"].to_string();
+    assert_eq!(shown().trim(), parent);
+    assert!(is_away(&lab));
+    lab.sh("node1", &format!("kill -TERM {child}")).ok();
+    assert_eq!(running.end().ok(), "ended 143\nstatus 0\n");
+}
+
+/// Each deputy costs home some milliseconds, and its end could be the reason for further ones.
+#[test]
+fn the_end_of_a_child_gives_no_deputies_to_short_programs() {
+    let lab = still_lab!(3);
+    let text = "for n in 1 2 3; do while [ ! -e stop ]; do sleep 0.1; done & done
+        sleep 1000 & echo $! > child; wait $!; : > ended; wait";
+    let running = start_away(&lab, "sh", text);
+    lab.sh("node1", "cd /srv/jobs; until [ -s child ]; do sleep 0.1; done; sleep 2; kill $(cat child)").ok();
+    lab.await_file("jobs/ended");
+    let looks = "for n in $(seq 30); do pgrep -cP $(pgrep -d, -fx 'sh script'); sleep 0.05; done";
+    let seen = lab.sh("node1", looks).ok();
+    // The three loops have deputies. So has a program that takes a second on a busy machine.
+    let with_more = seen.lines().filter(|count| *count != "3").count();
+    assert!(with_more < 15 && is_away(&lab), "children at home: {seen:?}");
+    lab.put("jobs/stop", b"");
+    assert_eq!(running.end().ok(), "status 0\n");
+}
+
+#[test]
+fn a_child_outlives_a_job_that_is_away() {
+    let lab = still_lab!(3);
+    let text = "(sleep 2; grep PPid: /proc/self/status > orphan.new; mv orphan.new orphan) & exit 3";
+    let running = start_away(&lab, "sh", text);
+    assert_eq!(running.end().ok(), "status 3\n");
+    let orphan = lab.srv("node1", "jobs/orphan");
+    wait_for("the orphan's work", || orphan.exists().then_some(()));
+    lab.await_gone(&["node1", "node2"], "migd shepherd");
+}
+
+/// Only home may give a program its owner's rights.
+#[test]
+fn a_program_with_its_owners_rights_is_started_at_home() {
+    let lab = still_lab!(3);
+    lab.sh("node1", "cp /usr/bin/id /srv/jobs/whoever && chmod 4755 /srv/jobs/whoever").ok();
+    // dash makes the child by vfork(2).
+    let text = "./whoever -u; echo $?; (./whoever -u); python3 -c 'import subprocess; subprocess.run([\"./whoever\", \"-u\"])'";
+    let running = start_away(&lab, "setpriv --reuid 1000 --regid 1000 --clear-groups sh", text);
+    assert_eq!(running.end().ok(), "0\n0\n0\n0\nstatus 0\n");
+}
+
+#[test]
+fn paths_with_two_dots_are_found_while_files_are_renamed() {
+    const CLIMBS: &str = r#"
+import ctypes, subprocess
+wait("0"); libc = ctypes.CDLL(None); watches = libc.inotify_init()
+for n in range(20):
+    os.mkdir(f"d{n}"); server = socket.socket(socket.AF_UNIX); server.bind(f"s{n}"); server.listen()
+    socket.socket(socket.AF_UNIX).connect(f"d{n}/../s{n}"); server.close()
+    assert libc.inotify_add_watch(watches, b"d%d/../d%d" % (n, n), 2) > 0
+wait("1"); os.mkdir("new"); subprocess.run(["new/../whoever", "-u"])
+"#;
+    let lab = still_lab!(3);
+    lab.sh("node1", "install -m 4755 /usr/bin/id /srv/jobs/whoever").ok();
+    let running = crate::steps::start(&lab, CLIMBS);
+    let _renames = lab.start("node3", "cd /tmp; : >a; perl -e 'rename a, b and rename b, a while 1'");
+    crate::steps::tour(&lab, &["node2", "node3"]);
+    assert_eq!(running.end().ok(), "0\n");
+}
+
+#[test]
+fn limits_and_groups_of_a_child_come_home() {
+    let lab = still_lab!(3);
+    let text = include_str!("../../../programs/processes/natives/limited_child.py");
+    let start = "import os\nwhile not os.path.exists('/srv/jobs/go'): pass\n";
+    lab.put("jobs/script", format!("{start}{text}"));
+    let running = lab.start("node1", "cd /srv/jobs && mosrun -J away python3 script");
+    lab.await_job("node1", "away");
+    lab.migrate("away", "node2");
+    lab.put("jobs/go", b"");
+    lab.await_file("jobs/stands");
+
+    for to in ["node3", "home", "node2", "home"] {
+        lab.migrate("away", to);
+    }
+    lab.put("jobs/moved", b"");
+    assert_eq!(running.end().ok(), "(1234, 5678) True True b'in the pipe' True\n");
+}
+
+#[test]
+fn a_program_from_home_can_be_overwritten_as_soon_as_it_has_ended() {
+    let lab = still_lab!(3);
+    let job = "for n in 1 2 3 4 5 6; do
+        cp /bin/sh p$n; (./p$n -c \": >ready$n; until [ -e go ]; do sleep 0.1; done\"; : >p$n) &
+    done; wait; cat p? | wc -c";
+    let running = lab.start("node1", &format!("cd /srv/jobs && mosrun -J away sh -c '{job}'"));
+    wait_for("the programs", || {
+        (1..=6).all(|n| lab.srv("node1", &format!("jobs/ready{n}")).exists()).then_some(())
+    });
+    lab.migrate("away", "node2");
+    lab.put("jobs/go", b"");
+    assert_eq!(running.end().ok(), "0\n");
+}
+
+#[test]
+fn a_process_that_left_with_threads_comes_home_with_another_program() {
+    let lab = still_lab!(3);
+    let job = "import os, threading, time
+threading.Thread(target=time.sleep, args=[1000]).start(); open('ready', 'w').close()
+while not os.path.exists('go'): time.sleep(0.02)
+os.execvp('unshare', ['unshare', '--uts', 'echo', 'at home'])";
+    lab.put("jobs/script", job);
+    let running = lab.start("node1", "cd /srv/jobs && mosrun -J away /usr/bin/python3 script");
+    lab.await_file("jobs/ready");
+    lab.migrate("away", "node2");
+    lab.put("jobs/go", b"");
+    assert_eq!(running.end().ok(), "at home\n");
+}

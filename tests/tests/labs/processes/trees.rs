@@ -1,0 +1,375 @@
+//! Tests processes that move together with their descendants: out, from host to host, and home again.
+
+use serde_json::Value;
+use std::fs;
+use systest::lab::{Lab, wait_for};
+
+/// The processes of a job, as home's daemon has them.
+fn processes(lab: &Lab, job: &str) -> Vec<Value> {
+    let all = lab.processes("node1").into_iter();
+    all.filter(|process| process["job"] == job && process["home"] == "node1").collect()
+}
+
+/// Writes a script to a node, with `/srv/jobs` as a clean working directory. Returns the start of a command that
+/// changes to it.
+fn script(lab: &Lab, node: &str, text: &str) -> String {
+    let folder = lab.srv(node, "jobs");
+    fs::create_dir_all(&folder).expect("made");
+    fs::write(folder.join("script"), text).expect("written");
+    "cd /srv/jobs && ".to_string()
+}
+
+/// Waits until the job has at least so many processes.
+fn await_processes(lab: &Lab, job: &str, count: usize) {
+    wait_for("the job's processes", || (processes(lab, job).len() >= count).then_some(()));
+}
+
+/// Each child does the same work again and again until there is a file `end`.
+const COUNTING: &str = "
+once() { i=0; x=$1; while [ $i -lt 50000 ]; do i=$((i + 1)); x=$(((x * 31 + i) % 65521)); done; echo $1 $x; }
+work() { until once $1; [ -e end ]; do :; done; }
+work 3 > a & work 5 > b & work 7 > c &
+wait
+sort -u a b c
+";
+
+/// The target makes ready for a family that has not changed for a while, and the family changes just then.
+#[test]
+fn a_family_that_changes_just_before_its_freeze_moves_all_the_same() {
+    const PROGRAM: &str = include_str!("../../../programs/processes/trees/changes.py");
+    let lab = still_lab!(2);
+    let cd = script(&lab, "node1", PROGRAM);
+    let second_attempts = || lab.verb("logs", &["node1"]).stdout.matches("just before the freeze").count();
+    for kind in ["walks", "forks"] {
+        let running = lab.start("node1", &format!("{cd} mosrun -J {kind} python3 script {kind}"));
+        await_processes(&lab, kind, 3);
+        let before = second_attempts();
+        wait_for("a second attempt", || {
+            lab.migrate(kind, "node2");
+            lab.migrate(kind, "home");
+            (second_attempts() > before).then_some(())
+        });
+        lab.put(&format!("jobs/{kind}"), b"");
+        assert_eq!(running.end().ok(), "right\n");
+    }
+}
+
+/// The host enters the directories of a family before the freeze, and may hear of another one each time that it asks home.
+#[test]
+fn a_family_moves_while_it_changes_its_directory_all_the_time() {
+    const PROGRAM: &str = r"import itertools, os, time
+children = [os.fork() or (os.read(os.pipe()[0], 1), os._exit(0)) for _ in range(2)]
+for place in itertools.cycle(['/srv', '/srv/jobs']):
+    os.chdir(place)
+    time.sleep(0.0003)
+    assert os.getcwd() == place
+    if os.path.exists('/srv/jobs/end'): break
+for child in children: os.kill(child, 9)
+print('right')
+";
+    let lab = still_lab!(2);
+    let cd = script(&lab, "node1", PROGRAM);
+    let running = lab.start("node1", &format!("{cd} mosrun -J runs python3 script"));
+    await_processes(&lab, "runs", 3);
+    for node in ["node2", "home"].repeat(20) {
+        lab.migrate("runs", node);
+    }
+    lab.sh("node1", "touch /srv/jobs/end").ok();
+    assert_eq!(running.end().ok(), "right\n");
+}
+
+#[test]
+fn children_that_compute_go_out_and_come_home() {
+    let lab = still_lab!(3);
+    let cd = script(&lab, "node1", COUNTING);
+    let plain = lab.sh("node1", &format!("{cd} touch end && sh script && rm end")).ok();
+    let running = lab.start("node1", &format!("{cd} mosrun -J tree sh script"));
+    await_processes(&lab, "tree", 4);
+    lab.migrate("tree", "node2");
+    let there = processes(&lab, "tree");
+    assert!(there.len() == 4 && there.iter().all(|p| p["node"] == "node2"), "{there:#?}");
+    lab.migrate("tree", "node3");
+    lab.migrate("tree", "home");
+    lab.migrate("tree", "node3");
+    lab.migrate("tree", "home");
+    assert!(processes(&lab, "tree").iter().all(|p| p["node"] == "node1"));
+    lab.sh("node1", &format!("{cd} touch end")).ok();
+    assert_eq!(running.end().ok(), plain);
+    lab.await_gone(&["node2", "node3"], "script");
+}
+
+/// A family with a worker, a session with a grandchild, groups, threads, a stopped child, zombies, a pipe and a shared
+/// file.
+const FAMILY: &str = include_str!("../../../programs/family.py");
+
+#[test]
+fn a_family_with_one_of_everything() {
+    let lab = still_lab!(3);
+    let cd = script(&lab, "node1", FAMILY);
+    let running = lab.start("node1", &format!("{cd} mosrun -J family python3 script"));
+    lab.await_file("jobs/ready");
+    await_processes(&lab, "family", 8);
+    for to in ["node2", "node3", "home", "node3", "home", "node2"] {
+        lab.migrate("family", to);
+    }
+    // Away, the processes look at each other, end, and are waited for. For a `kill` they come home.
+    lab.put("jobs/restored", b"");
+    assert_eq!(running.end().ok(), "as it was\n");
+}
+
+#[test]
+fn children_end_and_are_waited_for_away() {
+    let lab = still_lab!(2);
+    let text = "
+work() { until [ -e $1 ]; do :; done; return $2; }
+work away 3 & one=$!
+work away 0 & two=$!
+work back 5 & three=$!
+wait $one; echo first $?
+wait $two; echo second $?
+wait $three; echo third $?
+";
+    let cd = script(&lab, "node1", text);
+    let running = lab.start("node1", &format!("{cd} mosrun -J ends sh script"));
+    await_processes(&lab, "ends", 4);
+    lab.migrate("ends", "node2");
+    lab.sh("node1", &format!("{cd} touch away")).ok();
+    // The first two children end on node 2, where the script waits for them.
+    wait_for("the first two ends", || (processes(&lab, "ends").len() == 2).then_some(()));
+    lab.migrate("ends", "home");
+    lab.sh("node1", &format!("{cd} touch back")).ok();
+    assert_eq!(running.end().ok(), "first 3\nsecond 0\nthird 5\n");
+}
+
+#[test]
+fn a_new_daemon_knows_where_a_child_runs_that_was_born_away() {
+    let lab = still_lab!(2);
+    let cd = script(&lab, "node1", "until [ -e go ]; do sleep 0.05; done; sleep 1000; :");
+    let running = lab.start("node1", &format!("{cd} mosrun -J born sh script"));
+    await_processes(&lab, "born", 1);
+    lab.migrate("born", "node2");
+    lab.sh("node1", &format!("{cd} touch go")).ok();
+    let child = || processes(&lab, "born").into_iter().find(|one| one["command"] == "sleep 1000");
+    let pid = &wait_for("the child's deputy", child)["pid"];
+    let is_saved = || lab.sh("node1", &format!("grep -qrw {pid} /run/mos/state/running")).status == 0;
+    wait_for("the daemon's note of it", || is_saved().then_some(()));
+    lab.verb("restart", &["--daemon", "node1"]).ok();
+    let away =
+        || processes(&lab, "born").into_iter().find(|one| one["pid"] == *pid && one["node"] == "node2");
+    assert_eq!(wait_for("the child to be shown away", away)["command"], "sleep 1000");
+    lab.sh("node1", &format!("kill {pid}")).ok();
+    running.end().ok();
+}
+
+#[test]
+fn a_job_whose_children_outlive_it() {
+    let lab = still_lab!(2);
+    let text = "
+import os, sys, time
+if os.fork() == 0:
+    while os.getppid() != 1: time.sleep(0.05)
+    time.sleep(0.5)
+    open('orphan', 'w').write('done')
+    os._exit(0)
+while not os.path.exists('go'): time.sleep(0.05)
+sys.exit(3)
+";
+    let cd = script(&lab, "node1", text);
+    let running = lab.start("node1", &format!("{cd} mosrun -J orphan python3 script; echo $?"));
+    await_processes(&lab, "orphan", 2);
+    lab.migrate("orphan", "node2");
+    lab.put("jobs/go", b"");
+    assert_eq!(running.end().ok(), "3\n");
+    lab.await_file("jobs/orphan");
+    lab.await_gone(&["node1", "node2"], "migd shepherd");
+}
+
+/// Three children with some memory each, which end after so many seconds. Their parent prints their statuses.
+const WAITING: &str = include_str!("../../../programs/processes/trees/waiting.py");
+
+/// The PIDs at home of the root and its children.
+fn pids(lab: &Lab, job: &str) -> Vec<i64> {
+    let mut pids: Vec<i64> =
+        processes(lab, job).iter().filter_map(|process| process["pid"].as_i64()).collect();
+    pids.sort_unstable();
+    pids
+}
+
+#[test]
+fn a_child_moves_while_its_parent_waits_at_home() {
+    let lab = still_lab!(2);
+    let cd = script(&lab, "node1", WAITING);
+    let running = lab.start("node1", &format!("{cd} mosrun -J middle python3 script 1"));
+    await_processes(&lab, "middle", 4);
+    let all = pids(&lab, "middle");
+    lab.sh("node1", &format!("migrate {} node2", all[1])).ok();
+    let there = processes(&lab, "middle").into_iter().filter(|p| p["node"] == "node2").count();
+    assert_eq!(there, 1);
+    // The whole subtree moves: the child that is away comes home for that.
+    lab.sh("node1", &format!("migrate {} node2", all[0])).ok();
+    let there = processes(&lab, "middle").into_iter().filter(|p| p["node"] == "node2").count();
+    assert_eq!(there, 4);
+    // A signal to a deputy at home reaches its guest. The guest's parent, which is away, learns of its end there.
+    lab.sh("node1", &format!("kill -TERM {}", all[2])).ok();
+    wait_for("the end of the second child", || (processes(&lab, "middle").len() == 3).then_some(()));
+    lab.sh("node1", &format!("{cd} touch end")).ok();
+    assert_eq!(running.end().ok(), "0 0\n1 15\n2 512\n");
+}
+
+/// A parent that sleeps, and a child that checks its memory.
+const KNOWS_ITS_MEMORY: &str = include_str!("../../../programs/processes/trees/knows_its_memory.py");
+
+/// A child that was away alone, and is at home again, still has a shepherd that tracks its writes. Another shepherd
+/// moves it together with its parent.
+#[test]
+fn a_child_that_was_away_alone_moves_with_its_parent() {
+    let lab = still_lab!(3);
+    let cd = script(&lab, "node1", KNOWS_ITS_MEMORY);
+    let running = lab.start("node1", &format!("{cd} mosrun -J knows python3 script"));
+    let at = |name: String| lab.srv("node1", &format!("jobs/{name}"));
+    let mut turn = 0;
+    let mut next = |moves: &[(usize, &str)]| {
+        wait_for("the child", || at(format!("ready{turn}")).exists().then_some(()));
+        await_processes(&lab, "knows", 2);
+        for (who, to) in moves {
+            lab.sh("node1", &format!("migrate {} {to}", pids(&lab, "knows")[*who])).ok();
+        }
+        fs::write(at(format!("go{turn}")), b"").expect("written");
+        turn += 1;
+    };
+    next(&[(1, "node2"), (0, "node3")]);
+    next(&[(0, "home"), (1, "node2"), (1, "home")]);
+    next(&[(0, "node2"), (0, "home"), (1, "node2")]);
+    next(&[(1, "home"), (0, "node3")]);
+    wait_for("the child", || at("ready4".into()).exists().then_some(()));
+    fs::write(at("stop".into()), b"").expect("written");
+    fs::write(at("go4".into()), b"").expect("written");
+    assert_eq!(running.end().ok(), "all is there\n");
+}
+
+/// A parent and children with common memory, some pages of which each of them has written.
+const COMMON: &str = include_str!("../../../programs/processes/trees/common.py");
+
+#[test]
+fn memory_in_common_goes_over_the_link_once() {
+    let lab = still_lab!(3);
+    let cd = script(&lab, "node1", COMMON);
+    let running = lab.start("node1", &format!("{cd} mosrun -J common python3 script"));
+    lab.await_file("jobs/ready");
+    await_processes(&lab, "common", 4);
+    (0..3).for_each(|child| lab.await_file(&format!("jobs/filled{child}")));
+    let sent = |to: &str| {
+        let report = lab.migrate_report("common", to);
+        let bytes = |name: &str| report[name].as_u64().expect(name);
+        (bytes("bytes") >> 20, bytes("wire_bytes") >> 20)
+    };
+    let (all, first) = sent("node2");
+    assert!(all > 4 * 48 && first < 80, "{first} of {all} MiB went over the link");
+    for to in ["node3", "home", "node2"] {
+        sent(to);
+    }
+    lab.put("jobs/stop", b"");
+    assert_eq!(running.end().ok(), "True [0, 0, 0]\n");
+}
+
+#[test]
+fn homes_shepherd_is_killed_in_the_middle_of_a_move() {
+    let lab = still_lab!(2, "--bandwidth", "400mbit");
+    let cd = script(&lab, "node1", WAITING);
+    let running = lab.start("node1", &format!("{cd} mosrun -J mid python3 script 60"));
+    await_processes(&lab, "mid", 4);
+    (0..3).for_each(|child| lab.await_file(&format!("jobs/filled{child}")));
+    let root = pids(&lab, "mid")[0];
+    // 180 MiB at 400 Mbit/s take some seconds.
+    let moving = lab.begin_move("mid", "node2", 32);
+    lab.sh("node1", &format!("pkill -9 -f '[s]hepherd home.*--pid {root} '")).ok();
+    assert_ne!(moving.end().status, 0);
+    wait_for("all of them to run on", || {
+        let runs = |pid: &i64| {
+            let status = lab.sh("node1", &format!("cat /proc/{pid}/status")).stdout;
+            status.contains("TracerPid:\t0\n") && status.contains("SigBlk:\t0000000000000000\n")
+        };
+        pids(&lab, "mid").iter().all(runs).then_some(())
+    });
+    assert_eq!(pids(&lab, "mid").len(), 4);
+    lab.migrate("mid", "node2");
+    lab.migrate("mid", "home");
+    lab.sh("node1", &format!("{cd} touch end")).ok();
+    assert_eq!(running.end().ok(), "0 0\n1 256\n2 512\n");
+}
+
+#[test]
+fn the_host_is_lost_with_a_subtree() {
+    let lab = still_lab!(2);
+    let cd = script(&lab, "node1", WAITING);
+    let running = lab.start("node1", &format!("{cd} mosrun -J lost python3 script 1; echo $?"));
+    await_processes(&lab, "lost", 4);
+    lab.migrate("lost", "node2");
+    lab.sh("node2", "pkill -9 -f '[s]hepherd host'").ok();
+    // No process is left on either side, and nobody waits for one.
+    assert_eq!(running.end().ok(), "121\n");
+    ["python3 script", "migd shepherd"].iter().for_each(|words| lab.await_gone(&["node1", "node2"], words));
+}
+
+/// A parent that stops its child, lets it go on and ends it, and is told of each.
+const SIGNALLING: &str = include_str!("../../../programs/processes/trees/signalling.py");
+
+#[test]
+fn they_signal_each_other_where_they_are() {
+    let lab = still_lab!(2);
+    let cd = script(&lab, "node1", SIGNALLING);
+    let running = lab.start("node1", &format!("{cd} mosrun -J sig python3 script"));
+    await_processes(&lab, "sig", 2);
+    let child = pids(&lab, "sig")[1];
+    lab.await_file("jobs/handles");
+    lab.migrate("sig", "node2");
+    let say = |name: &str| lab.put(&format!("jobs/{name}"), b"");
+    say("away");
+    let state = || lab.sh("node1", &format!("ps -o state= -p {child}")).stdout;
+    wait_for("its deputy to stop too", || state().starts_with(['T', 't']).then_some(()));
+    let all = processes(&lab, "sig");
+    assert!(all.iter().all(|process| process["node"] == "node2"), "none came home for a signal: {all:#?}");
+    lab.migrate("sig", "home");
+    wait_for("it to be stopped at home", || state().starts_with('T').then_some(()));
+    lab.migrate("sig", "node2");
+    say("seen");
+    let conts = lab.srv("node1", "jobs/conts");
+    wait_for("its handler of SIGCONT", || fs::read(&conts).ok().filter(|said| !said.is_empty()));
+    lab.migrate("sig", "home");
+    say("home");
+    assert_eq!(running.end().ok(), "stopped True\ncontinued True\nended True\n");
+    assert_eq!(fs::read(&conts).expect("there"), b"c", "one SIGCONT was sent");
+}
+
+/// Starts the job `many`, and waits until it has so many sleeping children.
+fn sleepers(lab: &Lab, count: usize) -> systest::lab::Running {
+    lab.put("jobs/job.pl", include_str!("../../../programs/processes/trees/sleepers.pl"));
+    let running = lab.start("node1", &format!("cd /srv/jobs && mosrun -J many perl job.pl {count}"));
+    crate::steps::await_step(lab, "ready");
+    running
+}
+
+#[test]
+fn a_large_job_needs_few_descriptors_at_home() {
+    const CHILDREN: usize = 250;
+    let lab = still_lab!(3);
+    let running = sleepers(&lab, CHILDREN);
+    lab.migrate("many", "node2 --stop");
+    let open = lab.sh("node1", "ls /proc/$(pgrep -f '[s]hepherd home')/fd").ok().lines().count();
+    assert!((CHILDREN..4 * CHILDREN).contains(&open), "{open} descriptors");
+    lab.sh("node1", "touch /srv/jobs/end").ok();
+    assert_eq!(running.end().ok(), format!("{CHILDREN}\n"));
+}
+
+#[test]
+fn a_job_of_too_many_processes_is_refused_before_it_is_frozen() {
+    let lab = still_lab!(3);
+    let running = sleepers(&lab, 4096);
+    let switches = || lab.sh("node1", "grep ctxt /proc/$(pgrep -nx perl)/status").ok();
+    let before = switches();
+    let refused = lab.sh("node1", "migrate job:many node2");
+    assert!(refused.status == 4 && refused.stderr.contains("more than 4096"), "{refused:?}");
+    assert_eq!(switches(), before, "a child was woken");
+    lab.sh("node1", "touch /srv/jobs/end").ok();
+    assert_eq!(running.end().ok(), "4096\n");
+}

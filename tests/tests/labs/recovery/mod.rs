@@ -1,0 +1,11 @@
+//! Faults of processes, nodes and links, and the checkpoints that outlive them.
+
+mod casualties;
+mod checkpoints;
+mod cuts;
+mod daily_commands;
+mod fault_matrix;
+mod faults;
+mod instalments;
+mod rounds;
+mod shelves;

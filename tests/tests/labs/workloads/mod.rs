@@ -1,0 +1,8 @@
+//! Whole programs, real and random, that are moved while they work.
+
+mod actors;
+mod programs;
+mod soak;
+mod staying;
+mod storm;
+mod victims;
