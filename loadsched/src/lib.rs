@@ -21,42 +21,7 @@
 #![forbid(unsafe_code)]
 #![warn(missing_docs)]
 
-mod apart;
-mod arbiter;
-mod average;
-mod away;
-mod cost;
-mod decide;
-mod decision;
-pub mod evict;
-pub mod family;
-pub mod gossip;
-mod makespan;
-mod memory;
-mod move_cost;
-mod move_outcomes;
-mod pass;
-mod place;
+mod balance;
 pub mod queue;
-mod replay;
-mod returns;
-mod runtime_history;
-mod sane;
-mod settings;
-mod turns;
-mod usher;
-mod view;
 
-pub use arbiter::Arbiter;
-pub use average::{Average, not_seen_after};
-pub use away::waits_for;
-pub use decide::decide;
-pub use decision::{Action, Candidate, Decision, Numbers, Placement, Reason};
-pub use move_outcomes::MoveOutcomes;
-pub use place::place;
-pub use replay::{Difference, Replay, replay};
-pub use returns::Returns;
-pub use runtime_history::{Expectation, Habits};
-pub use sane::implausible;
-pub use settings::{Settings, SettingsError};
-pub use view::{Cluster, Node, Peer, Process, UnderWay};
+pub use balance::*;

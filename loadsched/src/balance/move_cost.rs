@@ -1,6 +1,6 @@
 //! The cost of a move to its process, and how long the process stays for it.
 
-use crate::cost::Places;
+use crate::balance::cost::Places;
 use crate::{Process, Settings};
 
 /// Cost of a move, ms: the process stands still for a while, and copying takes CPU time.

@@ -1,9 +1,9 @@
 //! Memory ushering: processes leave a node that is short of memory before the kernel kills one.
 
-use crate::cost::{Load, Places};
-use crate::decision::{Action, Candidate, Decision, Numbers, Reason};
-use crate::memory::AHEAD_SECS;
-use crate::sane::amount;
+use crate::balance::cost::{Load, Places};
+use crate::balance::decision::{Action, Candidate, Decision, Numbers, Reason};
+use crate::balance::memory::AHEAD_SECS;
+use crate::balance::sane::amount;
 use crate::{Cluster, Process, Settings};
 
 /// The growth of a process is projected further, by so many times its transfer: it grows meanwhile, and others may be first.

@@ -3,8 +3,8 @@
 //! All of them use the node's one link. Small guests go first, so that as many as possible are out in time. A guest
 //! that is too large for the remaining time, or for the memory of the other nodes, is named with the reason.
 
-use crate::cost::{Load, Places};
-use crate::decision::time;
+use crate::balance::cost::{Load, Places};
+use crate::balance::decision::time;
 use crate::{Cluster, Settings};
 use serde::Serialize;
 

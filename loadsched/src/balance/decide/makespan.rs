@@ -6,11 +6,11 @@
 //! with the step and without it. The longest processes come to the fastest CPUs, the others make way for them, and no
 //! process moves as long as nothing is lost.
 
-use crate::cost::{Load, Places};
-use crate::decision::{Action, Decision, Reason};
-use crate::move_cost::move_ms;
-use crate::pass::{OTHERS, settled};
-use crate::turns::drawn;
+use super::pass::{OTHERS, settled};
+use crate::balance::cost::{Load, Places};
+use crate::balance::decision::{Action, Decision, Reason};
+use crate::balance::move_cost::move_ms;
+use crate::balance::turns::drawn;
 use crate::{Cluster, Process, Settings};
 
 /// Limit of processes: with more of them, the search would take too long.

@@ -5,10 +5,10 @@
 //! many small files takes a hundred times as long. Therefore no process leaves home for less
 //! than it would have had if all had stayed, however much the others would gain.
 
-use crate::cost::{Load, Places};
-use crate::decision::Candidate;
-use crate::move_cost::{move_ms, residency_left};
-use crate::sane::amount;
+use crate::balance::cost::{Load, Places};
+use crate::balance::decision::Candidate;
+use crate::balance::move_cost::{move_ms, residency_left};
+use crate::balance::sane::amount;
 use crate::{Cluster, Process, Settings};
 
 /// A process that waits for its home for less than this part of its time is not drawn there.

@@ -1,15 +1,19 @@
 //! Decides which processes move, and where to.
 
-use crate::apart::{apart, had_better_part};
-use crate::away;
-use crate::cost::{Load, Places};
-use crate::decision::{Action, Candidate, Decision, Numbers, Reason};
-use crate::makespan::Together;
-use crate::move_cost::{ends_on_the_way, move_ms, residency_left};
-use crate::pass::{count_own, pass_on};
-use crate::turns::take_turns;
-use crate::usher::usher;
+mod apart;
+mod makespan;
+mod pass;
+
+use crate::balance::away;
+use crate::balance::cost::{Load, Places};
+use crate::balance::decision::{Action, Candidate, Decision, Numbers, Reason};
+use crate::balance::move_cost::{ends_on_the_way, move_ms, residency_left};
+use crate::balance::turns::take_turns;
+use crate::balance::usher::usher;
 use crate::{Cluster, Process, Settings};
+use apart::{apart, had_better_part};
+use makespan::Together;
+use pass::{count_own, pass_on};
 use std::cmp::Reverse;
 
 /// A process is interactive if its terminal had input within this time, ms: a user who types wants an answer at once.

@@ -2,12 +2,12 @@
 //!
 //! Five equal jobs on four CPUs: two of them share one. If one of the two moves to another CPU, the other has its own
 //! from then on, and a third job shares. So a single move changes which job is worst off, and on nodes with several
-//! CPUs it does so for many jobs. An exchange ([`crate::turns`]) takes two moves for two jobs.
+//! CPUs it does so for many jobs. An exchange ([`crate::balance::turns`]) takes two moves for two jobs.
 
-use crate::cost::{Load, Places};
-use crate::decision::{Action, Decision, Reason};
-use crate::move_cost::move_ms;
-use crate::turns::{began_together, drawn};
+use crate::balance::cost::{Load, Places};
+use crate::balance::decision::{Action, Decision, Reason};
+use crate::balance::move_cost::move_ms;
+use crate::balance::turns::{began_together, drawn};
 use crate::{Cluster, Process, Settings};
 
 /// Limit of such moves in one call.

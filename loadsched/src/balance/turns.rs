@@ -6,10 +6,11 @@
 //! Sethi, J. ACM 1977, with hysteresis). The differences that matter grow with the CPU time that two processes have
 //! had, so exchanges become rare.
 
-use crate::cost::{Load, Places};
-use crate::decision::{Action, Decision, Reason};
-use crate::move_cost::move_ms;
-use crate::{Cluster, Process, Settings, away};
+use crate::balance::away;
+use crate::balance::cost::{Load, Places};
+use crate::balance::decision::{Action, Decision, Reason};
+use crate::balance::move_cost::move_ms;
+use crate::{Cluster, Process, Settings};
 
 /// Limit of exchanges in one call.
 const MAX_EXCHANGES: usize = 2;

@@ -1,7 +1,7 @@
 //! The policy's whole input, as one value that can be stored and decided again.
 //!
 //! Every field may be left out (`..Default::default()`, and likewise in JSON): an unknown value does not count.
-//! Nothing here is trusted, and [`crate::sane`] says what is believed.
+//! Nothing here is trusted, and [`crate::balance::sane`] says what is believed.
 
 use serde::{Deserialize, Serialize};
 

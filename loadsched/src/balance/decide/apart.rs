@@ -3,9 +3,9 @@
 //! Processes that have left home together move on together. They part at home, from where each goes to a node of its
 //! own. That takes a move more, and some time on a home that may be busy.
 
-use crate::cost::{Load, Places};
-use crate::decision::Candidate;
-use crate::move_cost::{move_ms, residency_left};
+use crate::balance::cost::{Load, Places};
+use crate::balance::decision::Candidate;
+use crate::balance::move_cost::{move_ms, residency_left};
 use crate::{Cluster, Process, Settings};
 
 /// A process must get at least so many times as much by itself on another node.

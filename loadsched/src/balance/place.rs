@@ -1,7 +1,7 @@
 //! Finds the best place for a process that starts.
 
-use crate::cost::{Load, Places};
-use crate::decision::{Placement, time};
+use crate::balance::cost::{Load, Places};
+use crate::balance::decision::{Placement, time};
 use crate::{Cluster, Process, Settings};
 
 /// The best place for a process that is about to start, or has just started at `process.node`; absent: that node is

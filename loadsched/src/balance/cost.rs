@@ -7,11 +7,11 @@
 //! total), as in Amir, Awerbuch, Barak, Borgstrom, Keren, IEEE TPDS 2000). Files and peers on other nodes make a
 //! process wait.
 
-use crate::average::{not_seen_after, not_steady_after};
-use crate::decision::Candidate;
-use crate::memory::Memory;
-use crate::sane::{amount, implausible, part};
-use crate::view::LEAST_LEFT_MS;
+use crate::balance::average::{not_seen_after, not_steady_after};
+use crate::balance::decision::Candidate;
+use crate::balance::memory::Memory;
+use crate::balance::sane::{amount, implausible, part};
+use crate::balance::view::LEAST_LEFT_MS;
 use crate::{Cluster, Node, Process, Settings, UnderWay};
 
 /// Limit of nodes that are considered in one call. With more nodes, the dice choose which ones.
