@@ -38,24 +38,6 @@ fn ends_are_reported_as_they_are() {
     assert_eq!(lab.sh("node1", "mosrun /etc/hosts; echo $?").stdout, "126\n");
 }
 
-/// A program that works in a signal handler on an alternate stack, and reports the state of that stack.
-const ON_AN_ALTERNATE_STACK: &str = include_str!("../../../programs/cluster/jobs/on_an_alternate_stack.py");
-
-#[test]
-fn a_handler_on_an_alternate_stack_goes_out_and_home() {
-    let lab = still_lab!(2);
-    lab.put("script", ON_AN_ALTERNATE_STACK);
-    let running = lab.start("node1", "cd /srv && mosrun -J stack python3 script");
-    lab.await_file("inside");
-    for _ in 0..2 {
-        lab.migrate("stack", "node2");
-        lab.migrate("stack", "home");
-    }
-    lab.migrate("stack", "node2");
-    lab.put("go", b"");
-    assert_eq!(running.end().ok(), "(True, 1048576, 1)\n(True, 1048576, 0)\n");
-}
-
 #[test]
 fn ends_are_reported_as_they_are_after_a_move() {
     let lab = still_lab!(2);

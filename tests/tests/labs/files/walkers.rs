@@ -118,24 +118,6 @@ enum Does {
     /// The program only reads, so it finds the very same tree, with the same inode numbers.
     Reads,
     Writes,
-    /// The program takes a file for another one if its device number has changed between two looks.
-    Compares,
-}
-
-/// Whether files have the same `st_dev` away as at home. Not every kernel lets a node provide that.
-fn keeps_device_numbers(lab: &Lab) -> bool {
-    let script = "import os, time
-before = os.stat('/srv').st_dev; open('/srv/jobs/looked', 'w').close()
-while not os.path.exists('/srv/jobs/moved'): time.sleep(0.02)
-print(before == os.stat('/srv').st_dev)";
-    lab.put("jobs/script", script);
-    let running = lab.start("node1", "mosrun -J number python3 /srv/jobs/script");
-    lab.await_file("jobs/looked");
-    lab.migrate("number", "node2");
-    lab.put("jobs/moved", b"");
-    let same = running.end().ok();
-    lab.sh("node1", "cd /srv/jobs && rm script looked moved").ok();
-    same == "True\n"
 }
 
 /// Runs a command unmoved and moved. Output, errors, status and everything that is left must be the same.
@@ -144,9 +126,6 @@ fn leaves_the_same(program: &str, does: Does, command: &str) {
     let (lab, folder) = lab();
     if lab.sh("node1", &format!("command -v {program}")).status != 0 {
         return skip(&format!("there is no {program} here"));
-    }
-    if does == Does::Compares && !keeps_device_numbers(&lab) {
-        return skip("files have another st_dev away on this kernel");
     }
     fs::write(folder.join("tree"), TREE).expect("written");
     fs::write(folder.join("slowly"), SLOWLY).expect("written");
@@ -206,8 +185,8 @@ programs! {
     chmod Writes: "chmod", "exec chmod -Rv go-rwx,u+x w";
     git Writes: "git", GIT;
     rsync Writes: "rsync", "exec rsync -ai --out-format='%i %n%L' w/ x";
-    cp Compares: "cp", "exec cp -av w x";
-    tar Compares: "tar", "tar cvf x.tar w && mkdir x && tar xvf x.tar -C x; status=$?; rm x.tar; exit $status";
+    cp Writes: "cp", "exec cp -av w x";
+    tar Writes: "tar", "tar cvf x.tar w && mkdir x && tar xvf x.tar -C x; status=$?; rm x.tar; exit $status";
 }
 
 /// Commits, branches and their housekeeping. Each step is a process of its own.
@@ -222,9 +201,6 @@ git gc -q && git fsck --full && git checkout -q other && git ls-files -s && git 
 fn a_log_is_followed_through_its_rotation() {
     require_labs!();
     let (lab, folder) = lab();
-    if !keeps_device_numbers(&lab) {
-        return skip("files have another st_dev away on this kernel");
-    }
     let follow = |how: &str, move_to: &dyn Fn(&str)| {
         fs::write(folder.join("log"), "begin\n").expect("written");
         // tail must not use inotify(7), which is refused by name.

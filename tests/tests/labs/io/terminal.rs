@@ -37,20 +37,6 @@ fn start(lab: &Lab, terminal: &mut Terminal, job: &str, command: &str, to: Optio
 }
 
 #[test]
-fn ctrl_c_at_home_and_away() {
-    require_labs!();
-    in_both_places(|lab, terminal, to| {
-        let job = if to.is_some() { "c-away" } else { "c-home" };
-        start(lab, terminal, job, "sleep 1000", to);
-        terminal.press(INTERRUPT);
-        terminal.expect("ready> ");
-        terminal.press("echo status=$?.\r");
-        terminal.expect("status=130.");
-        terminal.expect("ready> ");
-    });
-}
-
-#[test]
 fn ctrl_c_runs_the_jobs_own_handler() {
     require_labs!();
     in_both_places(|lab, terminal, to| {

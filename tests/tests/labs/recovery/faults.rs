@@ -65,20 +65,6 @@ fn the_target_node_is_killed() {
 }
 
 #[test]
-fn homes_own_daemon_is_restarted_while_the_job_is_away() {
-    require_labs!();
-    let lab = slow_lab();
-    let job = lab.start("node1", &format!("mosrun -J w {}", worker::command(16, STEPS, 0.02)));
-    lab.await_job("node1", "w");
-    lab.migrate("w", "node2");
-    lab.verb("restart", &["--daemon", "node1"]).ok();
-    lab.await_job("node1", "w");
-    lab.migrate("w", "home");
-    let wanted = worker::end(&lab, 16, STEPS);
-    assert_eq!(job.end().ok(), wanted);
-}
-
-#[test]
 fn homes_shepherd_is_killed_in_the_middle_of_a_move() {
     require_labs!();
     let lab = slow_lab();

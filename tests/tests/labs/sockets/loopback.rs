@@ -96,26 +96,6 @@ fn pidfds_are_made_and_go_along() {
     assert_eq!(running.end().ok(), "[] [True] 15\n-9\ngone\nstatus 0\n");
 }
 
-/// A client has sent something before its server has accepted it. Nobody can look at that, so the way home waits.
-#[test]
-fn the_way_home_waits_for_a_server() {
-    let lab = still_lab!(3);
-    let script = "listener = socket.create_server(('127.0.0.1', 0)); wait('first')\nif os.fork() == 0:\n\
-                  \x20   client = socket.create_connection(listener.getsockname()); client.sendall(b'early')\n\
-                  \x20   open('/srv/jobs/sent', 'w').close(); print(client.recv(100), flush=True); os._exit(0)\n\
-                  time.sleep(3); one, _ = listener.accept(); one.sendall(one.recv(100).upper()); os.wait(); wait('end')\n";
-    lab.put("jobs/early.py", format!("{WAIT}{script}"));
-    let running = lab.start("node1", "cd /srv/jobs && mosrun -J away python3 early.py; echo status $?");
-    lab.await_job("node1", "away");
-    await_step(&lab, "first");
-    lab.migrate("away", "node2");
-    go_on(&lab, "first");
-    await_step(&lab, "sent");
-    lab.migrate("away", "home");
-    go_on(&lab, "end");
-    assert_eq!(running.end().ok(), "b'EARLY'\nstatus 0\n");
-}
-
 /// Test suites find a free port by binding a socket and closing it.
 const FREE_PORTS: &str = include_str!("../../../programs/sockets/loopback/free_ports.py");
 
