@@ -29,6 +29,7 @@ fn a_program_in_the_background_is_the_jobs_and_a_drained_node_stays_drained() {
 
     // The error must not say that a process runs on if it has ended.
     lab.sh("node1", &format!("kill {pid}")).ok();
+    lab.until("node1", &format!("! ps -o stat= -p {pid} | grep -v Z"));
     let late = lab.sh("node1", &format!("migrate {pid} node2"));
     assert!(late.status == 1 && !late.stderr.contains("runs on"), "{}", late.stderr);
     // Other users see the program that runs, but not its arguments.

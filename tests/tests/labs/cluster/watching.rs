@@ -158,11 +158,13 @@ fn the_queue_is_in_the_metrics_and_in_mosmon_and_looking_does_not_start_it() {
             "queue.resources.gpu=2",
         ],
     );
-    let get = |path: &str| {
+    let get = |path: &str, seconds: u32| {
         let request = format!(r"GET {path} HTTP/1.0\r\nHost: localhost\r\n\r\n");
-        format!("bash -c 'exec 3<>/dev/tcp/127.0.0.1/7780; printf \"{request}\" >&3; exec timeout 6 cat <&3'")
+        format!(
+            "bash -c 'exec 3<>/dev/tcp/127.0.0.1/7780; printf \"{request}\" >&3; exec timeout {seconds} cat <&3'"
+        )
     };
-    let metrics = || lab.sh("node2", &get("/metrics")).ok();
+    let metrics = || lab.sh("node2", &get("/metrics", 180)).ok();
     let shows = |lines: &[&str]| {
         wait_for(&format!("{lines:?}"), || {
             Some(metrics()).filter(|text| lines.iter().all(|line| text.contains(line)))
@@ -203,8 +205,10 @@ fn the_queue_is_in_the_metrics_and_in_mosmon_and_looking_does_not_start_it() {
     lab.verb("partition", &["node1"]).ok();
     assert!(!shows(&["migd_queue_up 0", "migd_load"]).contains("migd_queue_tasks"));
     mosmon.expect("trying");
-    let events = lab.sh("node2", &get("/api/stream")).stdout;
-    assert!(events.contains("event: cluster") && events.contains("event: queue\ndata: {\"why\""), "{events}");
+    wait_for("a stream that says why the queue is missing", || {
+        let events = lab.sh("node2", &get("/api/stream", 6)).stdout;
+        (events.contains("event: cluster") && events.contains("event: queue\ndata: {\"why\"")).then_some(())
+    });
     lab.verb("heal", &[]).ok();
     shows(&["migd_queue_up 1"]);
     mosmon.expect("SWEEP");

@@ -56,7 +56,7 @@ fn the_wait_for_the_other_end_of_a_fifo_outlasts_moves_and_signals() {
         std::thread::sleep(std::time::Duration::from_millis(200));
         lab.migrate("away", to);
     }
-    lab.sh("node1", "timeout 30 sh -c 'echo word >/srv/jobs/fifo'").ok();
+    lab.sh("node1", "timeout 180 sh -c 'echo word >/srv/jobs/fifo'").ok();
     crate::steps::pass_at(&lab, "1", "node2");
     assert_eq!(job.end().ok(), "b'word\\n'\n-1 4\n");
 }

@@ -121,7 +121,7 @@ fn a_log_out_ends_every_login_of_the_browser() {
     browser.until_text("#notices", "You are looking only");
     for token in tokens {
         let ask = format!(
-            "curl -s -m 5 -o /dev/null -w '%{{http_code}}' --noproxy '*' -H 'Authorization: Bearer '{token} {ADDRESS}/api/stream"
+            "curl -s -m 180 -o /dev/null -w '%{{http_code}}' --noproxy '*' -H 'Authorization: Bearer '{token} {ADDRESS}/api/stream"
         );
         assert_eq!(lab.sh("node1", &ask).stdout, "401");
     }

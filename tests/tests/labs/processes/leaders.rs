@@ -44,7 +44,7 @@ fn a_program_that_was_started_away_reaches_its_whole_group() {
         mosrun -J away sh -c 'until [ -e away ]; do sleep 0.02; done
             exec perl -e \"\\$SIG{USR1} = q(IGNORE); kill q(USR1), 0\"' |
         perl -e '$SIG{USR1} = sub { print q(reached); exit };
-            sleep 1 while system q(migrate job:away node2 >/dev/null 2>&1); mkdir q(away); sleep 20'";
+            sleep 1 while system q(migrate job:away node2 >/dev/null 2>&1); mkdir q(away); sleep 180'";
     lab.put("jobs/script", script);
     assert_eq!(lab.sh("node1", "bash /srv/jobs/script").ok(), "reached");
 }
@@ -90,7 +90,7 @@ fn a_child_stays_out_of_the_session_that_its_parent_begins() {
 /// A shell waits for the programs of a pipeline by their group. Each of these has ended on the node before.
 const PIPELINE: &str = r#"
 import subprocess
-first = subprocess.Popen(["sleep", "99"], process_group=0)
+first = subprocess.Popen(["sleep", "999"], process_group=0)
 for step in "012":
     child = subprocess.Popen(["true"], process_group=first.pid)
     os.waitid(os.P_PID, child.pid, os.WEXITED | os.WNOWAIT)

@@ -365,6 +365,7 @@ fn a_large_job_needs_few_descriptors_at_home() {
 fn a_job_of_too_many_processes_is_refused_before_it_is_frozen() {
     let lab = still_lab!(3);
     let running = sleepers(&lab, 4096);
+    lab.until("node1", "grep State:.S /proc/$(pgrep -nx perl)/status");
     let switches = || lab.sh("node1", "grep ctxt /proc/$(pgrep -nx perl)/status").ok();
     let before = switches();
     let refused = lab.sh("node1", "migrate job:many node2");

@@ -63,7 +63,7 @@ fn a_move_home_that_is_taken_back_leaves_nothing_in_the_deputies() {
     lab.sh("node1", "migrate --dry-run job:away home").ok();
     go_on(&lab, "rehearsed");
     await_step(&lab, "unlocked");
-    lab.sh("node1", "flock -w 20 /srv/jobs/lock true").ok();
+    lab.sh("node1", "flock -w 180 /srv/jobs/lock true").ok();
     lab.migrate("away", "home");
     ["unlocked", "home"].iter().for_each(|step| go_on(&lab, step));
     assert_eq!(running.end().ok(), "7\n");

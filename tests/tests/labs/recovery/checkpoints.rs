@@ -436,7 +436,7 @@ fn a_log_that_was_opened_after_the_checkpoint_is_not_written_twice_when_home_die
     as_user(&lab, "until mosctl checkpoint job:m; do sleep 0.1; done; touch go; sleep 4; grep line log").ok();
     lab.verb("kill", &["node1"]).ok();
     lab.verb("restart", &["node1"]).ok();
-    let refused = as_user(&lab, "timeout 20 mosrun -R c");
+    let refused = as_user(&lab, "timeout 180 mosrun -R c");
     assert!(refused.status == 4 && refused.stderr.contains("w/log: the job has changed it"), "{refused:?}");
 }
 

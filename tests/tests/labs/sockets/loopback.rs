@@ -37,8 +37,7 @@ fn servers_and_clients_of_a_job_go_along() {
                     one = socket.create_connection(('127.0.0.1', port)); one.sendall(b'outsider'); print(one.recv(100))";
     let asked = lab.sh("node1", &format!("python3 -c \"{outsider}\"")).ok();
     assert_eq!(asked, "taken\nb'OUTSIDER'\n");
-    assert_eq!(lab.job("node1", "away").expect("it runs")["node"], "node1");
-    go_on(&lab, "fifth");
+    steps::pass_at(&lab, "fifth", "node1");
     let words = ["SECOND", "THIRD", "FOURTH"].map(|word| [word; 4].join(" ") + "\n").concat();
     let wanted = format!(
         "refused\nAddress already in use\n{words}b'datagram' 1\nb'last words' b''\n8 {{b'early'}}\nstatus 0\n"

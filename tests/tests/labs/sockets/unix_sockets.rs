@@ -47,6 +47,7 @@ fn calls_between_a_job_and_others_bring_it_home() {
         let call = format!(r#"one.connect("{name}"); one.send(b"other"); print(one.recv(20))"#);
         assert_eq!(lab.sh("node1", &python(&call)).ok(), "b'OTHERown'\n");
     }
+    lab.until("node1", "ss -lx | grep -w theirs");
     leave(2);
     pass_at(&lab, "called", "node1");
     assert_eq!(running.end().ok(), "b'hello'\n");
