@@ -222,14 +222,6 @@ mod tests {
     use super::*;
     use std::os::unix::net::UnixListener;
 
-    #[test]
-    fn without_a_daemon_the_error_says_how_to_start_one() {
-        let folder = tempfile::tempdir().expect("a folder");
-        let error = Client::connect(Some(&folder.path().join("none"))).expect_err("nobody there");
-        assert_eq!(error.kind.exit_code(), 1);
-        assert!(error.why.contains("no migd is running") && error.next.contains("start"));
-    }
-
     const SOON: Duration = Duration::from_millis(300);
 
     #[test]
@@ -270,7 +262,8 @@ mod tests {
             greet(&mut second).and_then(|()| greet(&mut first)).expect("answered");
             (first, second)
         });
-        let mut client = Client::patient(path, SOON).expect("connects");
+        // The second question has this time too, which has to suffice on a busy machine.
+        let mut client = Client::patient(path, Duration::from_secs(3)).expect("connects");
         assert!(matches!(client.call(&Request::Bring), Ok(Response::Done)));
         daemon.join().expect("answered");
     }

@@ -281,8 +281,8 @@ async fn write(mut writer: OwnedWriteHalf, mut answers: mpsc::Receiver<Response>
 mod tests {
     use super::*;
 
-    #[test]
-    fn each_user_has_so_many_seats_and_the_next_one_is_told() {
+    #[tokio::test]
+    async fn each_user_has_so_many_seats_and_the_next_one_is_told() {
         let slots = Slots::new(MAX_PER_USER, MAX_ALL);
         let mut taken: Vec<Slot> = (0..MAX_PER_USER).filter_map(|_| slots.slot(7)).collect();
         assert_eq!(taken.len(), MAX_PER_USER);
@@ -290,19 +290,16 @@ mod tests {
         taken.pop();
         assert!(slots.slot(7).is_some());
 
-        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime");
-        runtime.block_on(async {
-            let (ours, mut theirs) = UnixStream::pair().expect("a pair");
-            let told = async {
-                theirs.write_all(b"{\"request\":\"hello\"}\n").await.expect("written");
-                let mut answer = String::new();
-                theirs.read_to_string(&mut answer).await.expect("read");
-                drop(theirs);
-                answer
-            };
-            let (turned, answer) = tokio::join!(turn_away(ours, slots.too_many()), told);
-            turned.expect("told");
-            assert!(answer.contains("refused") && answer.contains("connections"), "{answer}");
-        });
+        let (ours, mut theirs) = UnixStream::pair().expect("a pair");
+        let told = async {
+            theirs.write_all(b"{\"request\":\"hello\"}\n").await.expect("written");
+            let mut answer = String::new();
+            theirs.read_to_string(&mut answer).await.expect("read");
+            drop(theirs);
+            answer
+        };
+        let (turned, answer) = tokio::join!(turn_away(ours, slots.too_many()), told);
+        turned.expect("told");
+        assert!(answer.contains("refused") && answer.contains("connections"), "{answer}");
     }
 }

@@ -19,6 +19,13 @@ fn table(stats: &[Stat]) -> BTreeMap<i32, Stat> {
     stats.iter().map(|stat| (stat.pid, stat.clone())).collect()
 }
 
+/// The jobs of a node at which process 10 has registered.
+fn one_job() -> Jobs {
+    let mut jobs = Jobs::new("n1");
+    jobs.register(&stat(10, 1, 5), 1000, JobSpec::default());
+    jobs
+}
+
 #[test]
 fn descendants_belong_to_the_job_even_as_orphans() {
     let (mut jobs, now) = (Jobs::new("n1"), Instant::now());
@@ -75,8 +82,7 @@ fn a_program_in_the_background_belongs_to_the_job_of_the_script_that_has_ended()
 
 #[test]
 fn a_child_keeps_its_pin_when_a_look_falls_between_its_two_tasks() {
-    let (mut jobs, now) = (Jobs::new("n1"), Instant::now());
-    jobs.register(&stat(10, 1, 5), 1000, JobSpec::default());
+    let (mut jobs, now) = (one_job(), Instant::now());
     jobs.scanned(&table(&[stat(10, 1, 5), stat(11, 10, 6)]), now);
     jobs.arrived_together(10, &[10, 11], "n2", None, now);
     let child = jobs.processes.get_mut(&11).expect("known");
@@ -92,8 +98,7 @@ fn a_child_keeps_its_pin_when_a_look_falls_between_its_two_tasks() {
 
 #[test]
 fn who_was_registered_during_a_look_is_not_taken_for_ended() {
-    let (mut jobs, now) = (Jobs::new("n1"), Instant::now());
-    jobs.register(&stat(10, 1, 5), 1000, JobSpec::default());
+    let (mut jobs, now) = (one_job(), Instant::now());
     jobs.scanned(&table(&[stat(20, 1, 5)]), now);
     assert_eq!(jobs.members("1"), [10]);
     jobs.scanned(&table(&[stat(20, 1, 5)]), now);
@@ -121,8 +126,7 @@ fn a_restarted_daemon_knows_its_jobs_again() {
 
 #[test]
 fn subtrees_move_together() {
-    let (mut jobs, now) = (Jobs::new("n1"), Instant::now());
-    jobs.register(&stat(10, 1, 5), 1000, JobSpec::default());
+    let (mut jobs, now) = (one_job(), Instant::now());
     let all = [stat(10, 1, 5), stat(11, 10, 6), stat(12, 11, 7), stat(13, 10, 8)];
     jobs.scanned(&table(&all), now);
     assert_eq!(jobs.tops(&[10, 11, 12, 13]), [10]);
@@ -142,8 +146,7 @@ fn subtrees_move_together() {
 
 #[test]
 fn a_child_that_has_just_ended_is_not_left_on_the_old_node() {
-    let (mut jobs, now) = (Jobs::new("n1"), Instant::now());
-    jobs.register(&stat(10, 1, 5), 1000, JobSpec::default());
+    let (mut jobs, now) = (one_job(), Instant::now());
     jobs.scanned(&table(&[stat(10, 1, 5), stat(11, 10, 6)]), now);
     jobs.arrived_together(10, &[10, 11], "n2", None, now);
     for node in ["n3", "n1"] {
@@ -154,8 +157,7 @@ fn a_child_that_has_just_ended_is_not_left_on_the_old_node() {
 
 #[test]
 fn children_that_were_born_just_before_a_move_are_away_too() {
-    let (mut jobs, now) = (Jobs::new("n1"), Instant::now());
-    jobs.register(&stat(10, 1, 5), 1000, JobSpec::default());
+    let (mut jobs, now) = (one_job(), Instant::now());
     jobs.arrived_together(10, &[10, 11, 12], "n2", Some(Took { freeze_ms: 1.0, cost_ms: 2.0 }), now);
     jobs.scanned(&table(&[stat(10, 1, 5), stat(11, 10, 6), stat(12, 11, 7)]), now);
     assert_eq!(jobs.together(10), [10, 11, 12]);
@@ -165,8 +167,7 @@ fn children_that_were_born_just_before_a_move_are_away_too() {
 
 #[test]
 fn use_of_cpu_and_retreats() {
-    let (mut jobs, now) = (Jobs::new("n1"), Instant::now());
-    jobs.register(&stat(10, 1, 5), 1000, JobSpec::default());
+    let (mut jobs, now) = (one_job(), Instant::now());
     let process = jobs.processes.get_mut(&10).expect("there");
     process.measured('R', 0, now);
     for second in 1..10 {
@@ -194,8 +195,7 @@ fn use_of_cpu_and_retreats() {
 
 #[test]
 fn only_the_first_connection_of_a_job_costs_no_stay_at_home() {
-    let (mut jobs, now) = (Jobs::new("n1"), Instant::now());
-    jobs.register(&stat(10, 1, 5), 1000, JobSpec::default());
+    let (mut jobs, now) = (one_job(), Instant::now());
     jobs.arrived_together(10, &[10], "n2", None, now);
     assert!(!jobs.is_client(10) && jobs.becomes_client(10) && jobs.is_client(10));
     jobs.retreated(10, "the same call, told again", now, 0);
@@ -210,8 +210,7 @@ fn only_the_first_connection_of_a_job_costs_no_stay_at_home() {
 
 #[test]
 fn who_has_ended_is_remembered_for_a_while() {
-    let (mut jobs, now) = (Jobs::new("n1"), Instant::now());
-    jobs.register(&stat(10, 1, 5), 1000, JobSpec::default());
+    let (mut jobs, now) = (one_job(), Instant::now());
     jobs.processes.get_mut(&10).expect("there").demand.wants(1.0, now);
     jobs.scanned(&table(&[stat(10, 1, 5)]), now);
     jobs.scanned(&table(&[]), now);
@@ -222,8 +221,7 @@ fn who_has_ended_is_remembered_for_a_while() {
 
 #[test]
 fn one_move_at_a_time_gets_hold_of_a_process() {
-    let (mut jobs, now) = (Jobs::new("n1"), Instant::now());
-    jobs.register(&stat(10, 1, 5), 1000, JobSpec::default());
+    let (mut jobs, now) = (one_job(), Instant::now());
     let all = [stat(10, 1, 5), stat(11, 10, 6), stat(12, 11, 7), stat(13, 10, 8)];
     jobs.scanned(&table(&all), now);
     // Process 12 is away by itself, and on its way home: it runs there before all of its memory has come.
@@ -269,8 +267,7 @@ fn who_comes_again_is_known() {
 
 #[test]
 fn a_parent_that_only_waits_is_known_by_its_workers() {
-    let (mut jobs, now) = (Jobs::new("n1"), Instant::now());
-    jobs.register(&stat(10, 1, 5), 1000, JobSpec::default());
+    let (mut jobs, now) = (one_job(), Instant::now());
     let all = table(&[stat(10, 1, 5), stat(11, 10, 6), stat(12, 10, 7)]);
     jobs.scanned(&all, now);
     assert!(!jobs.show_what_they_do(&jobs.moves_with(10)), "none of them has run yet");

@@ -1,25 +1,17 @@
 //! Runs `migrate` against a mock daemon, and checks its requests, its output and its exit codes.
 
-use api::{ErrorKind, Explanation, MigrationInfo, Response};
+use api::{ErrorKind, Explanation, Response};
 use mock_daemon::{
-    Daemon, assert_three_parts, err, out, refusals_have_their_exit_codes, refuse, says_how_to_start_one,
-    snapshot,
+    Daemon, assert_three_parts, err, out, parsed, refusals_have_their_exit_codes, refuse,
+    says_how_to_start_one, snapshot,
 };
-use serde_json::{Value, json};
+use serde_json::json;
 
 const MIGRATE: &str = env!("CARGO_BIN_EXE_migrate");
 
-fn reports() -> Vec<MigrationInfo> {
-    snapshot().migrations
-}
-
-fn parsed(text: &str) -> Value {
-    serde_json::from_str(text).unwrap_or_else(|error| panic!("{error}: {text}"))
-}
-
 #[test]
 fn migrate_prints_one_line_or_json() {
-    let daemon = Daemon::start(|_| vec![Response::Migrated { reports: reports() }]);
+    let daemon = Daemon::start(|_| vec![Response::Migrated { reports: snapshot().migrations }]);
     let output = daemon.run(MIGRATE, &["42", "node2"]);
     assert!(output.status.success());
     let line =

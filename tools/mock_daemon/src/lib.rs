@@ -178,6 +178,10 @@ pub fn err(output: &Output) -> String {
     String::from_utf8_lossy(&output.stderr).into_owned()
 }
 
+pub fn parsed(text: &str) -> Value {
+    serde_json::from_str(text).unwrap_or_else(|error| panic!("{error}: {text}"))
+}
+
 /// Checks that the errors have exactly three parts (what failed, why, what next), and no panic.
 pub fn assert_three_parts(output: &Output, tool: &str) {
     let text = err(output);
@@ -195,7 +199,7 @@ pub fn says_how_to_start_one(program: &str, name: &str, args: &[&str]) {
     let output = Command::new(program).args(args).args(["--socket", &socket]).output().expect("runs");
     assert_eq!(output.status.code(), Some(1), "{name}");
     assert_three_parts(&output, name);
-    assert!(err(&output).contains("systemctl start migd"));
+    assert!(err(&output).contains("no migd is running") && err(&output).contains("systemctl start migd"));
     for flag in ["-V", "--version", "--help"] {
         assert!(Command::new(program).arg(flag).output().expect("runs").status.success(), "{name} {flag}");
     }

@@ -1,21 +1,14 @@
 //! Runs `mosctl` against a mock daemon, and checks its requests, its output and its exit codes.
 
-use api::{DoctorCheck, MigrationInfo, Response, WhyReport};
+use api::{DoctorCheck, Response, WhyReport};
 use mock_daemon::{
-    Daemon, assert_three_parts, err, out, refusals_have_their_exit_codes, says_how_to_start_one, snapshot,
+    Daemon, assert_three_parts, err, out, parsed, refusals_have_their_exit_codes, says_how_to_start_one,
+    snapshot,
 };
-use serde_json::{Value, json};
+use serde_json::json;
 use std::process::Command;
 
 const MOSCTL: &str = env!("CARGO_BIN_EXE_mosctl");
-
-fn reports() -> Vec<MigrationInfo> {
-    snapshot().migrations
-}
-
-fn parsed(text: &str) -> Value {
-    serde_json::from_str(text).unwrap_or_else(|error| panic!("{error}: {text}"))
-}
 
 #[test]
 fn mosctl_asks_what_its_verbs_say() {
@@ -86,7 +79,7 @@ fn mosctl_tells_why_policy_history_and_health() {
                 settings: [("balance".into(), "true".into())].into(),
                 remarks: vec!["guests_yield is asked for and not in force: no groups".into()],
             },
-            Some("history") => Response::History { migrations: reports() },
+            Some("history") => Response::History { migrations: snapshot().migrations },
             _ => {
                 let check = |name: &str, status: &str, next: &str| DoctorCheck {
                     name: name.into(),

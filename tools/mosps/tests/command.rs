@@ -2,16 +2,12 @@
 
 use api::Response;
 use mock_daemon::{
-    Daemon, assert_three_parts, out, refusals_have_their_exit_codes, says_how_to_start_one, snapshot,
+    Daemon, assert_three_parts, out, parsed, refusals_have_their_exit_codes, says_how_to_start_one, snapshot,
 };
 use serde_json::{Value, json};
 use std::process::{Command, Stdio};
 
 const MOSPS: &str = env!("CARGO_BIN_EXE_mosps");
-
-fn parsed(text: &str) -> Value {
-    serde_json::from_str(text).unwrap_or_else(|error| panic!("{error}: {text}"))
-}
 
 #[test]
 fn mosps_has_a_row_a_process() {

@@ -143,6 +143,7 @@ fn the_daemon_sees_the_exec_and_what_was_asked() {
     assert!(program.ends_with("sleep"), "the connection ends with the exec, not before: {program:?}");
     child.kill().expect("killed");
     child.wait().expect("ended");
+    assert_eq!(daemon.requests().len(), 1, "a job costs one question");
     let spec = &daemon.requests()[0];
     for (field, wanted) in [
         ("name", serde_json::json!("sums")),
@@ -241,11 +242,4 @@ fn a_daemon_that_refuses_or_dies_starts_nothing() {
     assert_eq!(out(&output), "", "what is refused is not run past the daemon");
     let daemon = Daemon::start(|_| Vec::new());
     assert_eq!(out(&daemon.run(MOSRUN, &["-F", "echo", "ran"])), "ran\n");
-}
-
-#[test]
-fn a_job_costs_one_question() {
-    let daemon = Daemon::taking_jobs();
-    assert!(daemon.run(MOSRUN, &["true"]).status.success());
-    assert_eq!(daemon.requests().len(), 1);
 }
