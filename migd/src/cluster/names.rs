@@ -171,9 +171,13 @@ mod tests {
     use super::*;
     use std::time::Instant;
 
-    fn state() -> State {
-        let config =
-            setup::config::Settings { name: Some("n1".into()), speed: Some(1), ..Default::default() };
+    fn state(folder: &std::path::Path) -> State {
+        let config = setup::config::Settings {
+            name: Some("n1".into()),
+            speed: Some(1),
+            state_dir: Some(folder.into()),
+            ..Default::default()
+        };
         let config = config.resolve().expect("resolves");
         let address = "10.0.0.1:7700".parse().expect("an address");
         let mut state = State::new(&config, address, 1, &Default::default()).expect("good settings");
@@ -185,7 +189,8 @@ mod tests {
 
     #[test]
     fn what_nobody_has_is_refused_before_the_start() {
-        let state = state();
+        let folder = tempfile::tempdir().expect("a folder");
+        let state = state(folder.path());
         let list =
             |words: &[&str]| expand(&state, &words.iter().map(|word| word.to_string()).collect::<Vec<_>>());
         assert_eq!(list(&["n1", " gpu", "", "n9", "1-1"]).expect("known"), ["n1", "gpu", "n9"]);
