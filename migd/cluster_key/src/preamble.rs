@@ -24,17 +24,17 @@ pub struct Preamble {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum PreambleKind {
     /// Questions from daemon to daemon.
-    Peer,
+    Peer = 0,
     /// A session from shepherd to shepherd.
-    Session,
+    Session = 1,
     /// A further connection of a session, for the contents of pages.
-    PageStream,
+    PageStream = 2,
     /// The message that an announced session will not come.
-    Withdrawn,
+    Withdrawn = 3,
     /// A new node asks for the cluster key: see [`crate::join`].
-    Join,
+    Join = 4,
     /// A connection of the batch queue.
-    Queue,
+    Queue = 5,
 }
 
 /// Length of a [`Preamble`], bytes.
@@ -45,14 +45,7 @@ impl Preamble {
     pub fn to_bytes(self) -> [u8; PREAMBLE_LEN] {
         let mut out = [0; PREAMBLE_LEN];
         out[..6].copy_from_slice(b"migd/1");
-        out[6] = match self.kind {
-            PreambleKind::Peer => 0,
-            PreambleKind::Session => 1,
-            PreambleKind::PageStream => 2,
-            PreambleKind::Withdrawn => 3,
-            PreambleKind::Join => 4,
-            PreambleKind::Queue => 5,
-        };
+        out[6] = self.kind as u8;
         out[8..].copy_from_slice(&self.token);
         out
     }

@@ -5,7 +5,7 @@
 use crate::priority;
 use linux::proc;
 use linux::proc::status::Status;
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Instant;
@@ -37,15 +37,11 @@ struct Measured {
     next: Option<Instant>,
 }
 
-fn lock(measured: &Mutex<Measured>) -> MutexGuard<'_, Measured> {
-    measured.lock()
-}
-
 impl CommonPages {
     /// The bytes that each worker among these processes has in common with its parent. This never waits: a worker that has not
     /// been measured counts as just forked.
     pub fn among(&self, all: &BTreeMap<i32, Resident>) -> BTreeMap<i32, u64> {
-        let mut measured = lock(&self.0);
+        let mut measured = self.0.lock();
         let (mut common, mut wanted) = (BTreeMap::new(), BTreeMap::new());
         for (&pid, own) in all {
             let parent = all.get(&own.parent).filter(|parent| parent.stack == own.stack);
@@ -77,7 +73,7 @@ fn measure(mut shared: BTreeMap<i32, u64>, result: &Mutex<Measured>) {
         *bytes =
             ["Shared_Clean", "Shared_Dirty"].iter().filter_map(|key| sums.decimal(key)).sum::<u64>() << 10;
     }
-    *lock(result) =
+    *result.lock() =
         Measured { shared, is_under_way: false, next: Some(Instant::now() + begun.elapsed() * PAUSE) };
 }
 

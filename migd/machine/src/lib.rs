@@ -92,7 +92,7 @@ impl Machine {
 
     /// The room in the machine and in each limited group.
     pub fn headrooms(&self) -> Vec<Headroom> {
-        let memory = Memory::parse(&fs::read_to_string("/proc/meminfo").unwrap_or_default());
+        let memory = Memory::read();
         let own = std::cell::LazyCell::new(|| Machine::of(None));
         let of_groups = self.memory_limits().map(|(folder, total, used)| {
             // Version 1 does not tell how much of this is caches of names and inodes. After a walk, nearly all is.
@@ -112,7 +112,7 @@ impl Machine {
     /// which count against a share of memory that was told rather than found.
     /// `retained`: bytes in use that count as available.
     pub fn offer(&self, own_rss: u64, retained: u64) -> Offer {
-        let memory = Memory::parse(&fs::read_to_string("/proc/meminfo").unwrap_or_default());
+        let memory = Memory::read();
         let (mut total, mut available) = self.within_limits(&memory);
         available = available.saturating_add(retained).min(total);
         if let Some(told) = self.told_mem {
@@ -133,7 +133,7 @@ impl Machine {
 
     /// The total and the available memory, bytes.
     pub fn memory(&self) -> (u64, u64) {
-        self.within_limits(&Memory::parse(&fs::read_to_string("/proc/meminfo").unwrap_or_default()))
+        self.within_limits(&Memory::read())
     }
 
     fn within_limits(&self, memory: &Memory) -> (u64, u64) {
@@ -308,6 +308,10 @@ struct Memory {
 }
 
 impl Memory {
+    fn read() -> Memory {
+        Memory::parse(&fs::read_to_string("/proc/meminfo").unwrap_or_default())
+    }
+
     fn parse(text: &str) -> Memory {
         let field = |name: &str| {
             text.lines()

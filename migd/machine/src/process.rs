@@ -8,6 +8,7 @@ use linux::time_namespace::{Offsets, clocks_ns};
 use std::fs;
 use std::time::Duration;
 
+/// The owner of a process: its real user id.
 pub fn owner(pid: i32) -> Option<u32> {
     Status::read(pid).ok()?.numbers("Uid").first().copied()
 }
@@ -157,4 +158,20 @@ pub fn is_confined(pid: i32) -> bool {
 pub fn info_of(pid: i32, fd: i32) -> Option<FdInfo> {
     let read = |tid| proc::read(tid, &format!("fdinfo/{fd}"));
     FdInfo::parse(&read(pid).or_else(|_| read(proc::live_tid(pid))).ok()?)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use nix::sys::wait::{Id, WaitPidFlag, waitid};
+
+    #[test]
+    fn a_zombie_has_its_status() {
+        let mut child = std::process::Command::new("sh").args(["-c", "exit 5"]).spawn().expect("sh runs");
+        let pid = nix::unistd::Pid::from_raw(child.id() as i32);
+        waitid(Id::Pid(pid), WaitPidFlag::WEXITED | WaitPidFlag::WNOWAIT).expect("ends");
+        assert_eq!(exit_status(pid.as_raw()), Some(5 << 8));
+        assert_eq!(exit_status(std::process::id() as i32), None);
+        child.wait().expect("ends");
+    }
 }

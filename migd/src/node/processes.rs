@@ -3,12 +3,13 @@
 //! Only the node's own `/proc` counts. Several nodes may share a kernel, each in a PID namespace of its own, and
 //! `/proc/loadavg` and `/proc/stat` would describe all of them together.
 
-use linux::proc::status::Status;
 use std::collections::BTreeMap;
 use std::ffi::CStr;
 use std::fs;
 use std::io::{self, Read};
 use std::os::unix::fs::{FileTypeExt, MetadataExt};
+
+pub use machine::process::owner;
 
 /// The name of shepherds and of a sandbox's own processes in top(1). With `migd` in it, `pkill migd` would end jobs.
 pub const SHEPHERD: &CStr = c"mosshepherd";
@@ -273,11 +274,6 @@ pub fn command_line(pid: i32) -> String {
         bytes.split(|b| *b == 0).filter(|word| !word.is_empty()).map(String::from_utf8_lossy).collect();
     // A program may put anything there, and lists go to terminals.
     words.join(" ").replace(char::is_control, " ")
-}
-
-/// The owner of a process: its real user id.
-pub fn owner(pid: i32) -> Option<u32> {
-    Status::read(pid).ok()?.numbers("Uid").first().copied()
 }
 
 /// Milliseconds since boot, on the clock of start times.

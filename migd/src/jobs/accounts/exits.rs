@@ -114,16 +114,10 @@ async fn await_exit(pid: i32, pidfd: OwnedFd, exit: &Mutex<Exit>) {
     }
     let unix_ms = Some(unix_ms());
     // The pidfd has the status before the zombie is gone (`release_task` in kernel/exit.c), so one of them has it.
-    let of_zombie = of_zombie(pid);
+    let of_zombie = machine::process::exit_status(pid);
     let status = exit_status::of_pidfd(pidfd.as_fd()).or(of_zombie);
     let mut exit = exit.lock();
     (exit.unix_ms, exit.status) = (unix_ms, status);
-}
-
-/// The wait status of a process that its parent has not waited for yet: field 52 of proc_pid_stat(5).
-fn of_zombie(pid: i32) -> Option<i32> {
-    let stat = linux::proc::status::Stat::read(pid).ok().filter(|stat| stat.field(3) == Some("Z"))?;
-    stat.field(52)?.parse().ok()
 }
 
 async fn read_connector(exits: Exits, wanted: Wanted) {
@@ -149,21 +143,5 @@ async fn read_connector(exits: Exits, wanted: Wanted) {
                 exit.lock().last_thread = Some((status, unix_ms()));
             }
         }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use nix::sys::wait::{Id, WaitPidFlag, waitid};
-
-    #[test]
-    fn a_zombie_has_its_status() {
-        let mut child = std::process::Command::new("sh").args(["-c", "exit 5"]).spawn().expect("sh runs");
-        let pid = nix::unistd::Pid::from_raw(child.id() as i32);
-        waitid(Id::Pid(pid), WaitPidFlag::WEXITED | WaitPidFlag::WNOWAIT).expect("ends");
-        assert_eq!(of_zombie(pid.as_raw()), Some(5 << 8));
-        assert_eq!(of_zombie(std::process::id() as i32), None);
-        child.wait().expect("ends");
     }
 }

@@ -200,7 +200,7 @@ impl Node {
             .stdin(Stdio::null())
             .stdout(self.log.try_clone()?)
             .stderr(self.log.try_clone()?);
-        // Only the leader of a session can put that before the node's jobs (`migration/src/priority.rs`).
+        // Only the leader of a session can put that before the node's jobs (`migd/machine/src/priority.rs`).
         linux::fork::in_own_session(&mut command);
         // The daemon would inherit the blocked SIGCHLD, and never learn of the end of its children.
         let blocked = SigSet::from(Signal::SIGCHLD);
