@@ -297,20 +297,12 @@ fn snapshot(client: &mut Client) -> Result<Snapshot, ApiError> {
     }
 }
 
-/// Prints an answer that has no content, or only the moves that were made.
+/// Prints an answer that has no content.
 fn done(response: Response, json: bool) -> Result<(), ApiError> {
     match response {
         Response::Done => {
             if json {
                 output::json(&serde_json::json!({ "done": true }));
-            }
-            Ok(())
-        }
-        Response::Migrated { reports } => {
-            if json {
-                output::json(&reports);
-            } else {
-                reports.iter().for_each(|report| output::line(&command_line::moves::in_words(report)));
             }
             Ok(())
         }
