@@ -40,11 +40,7 @@ fn ask(nr: libc::c_long) -> Call {
 fn results_and_answers_come_in_order_and_no_trace_stays() {
     let victim = idle();
     let pid = victim.pid();
-    let look = || {
-        let status = fs::read_to_string(format!("/proc/{pid}/status")).expect("status");
-        let mask = status.lines().find(|line| line.starts_with("SigBlk")).map(str::to_string);
-        (fs::read_to_string(format!("/proc/{pid}/maps")).expect("maps"), mask)
-    };
+    let look = || (victim.maps(), victim.status("SigBlk"));
     let before = look();
     for _ in 0..100 {
         let mut tracee = frozen(&victim);
@@ -217,7 +213,7 @@ fn tracer_to_be_killed() {
 fn a_killed_tracer_loses_nothing() {
     let victim = idle();
     let pid = victim.pid();
-    let before = fs::read_to_string(format!("/proc/{pid}/maps")).expect("maps");
+    let before = victim.maps();
     for wait_for_its_end in [false, true] {
         let mut tracer = Command::new(std::env::current_exe().expect("this program"))
             .args(["--exact", "tracer_to_be_killed", "--nocapture"])
@@ -237,7 +233,7 @@ fn a_killed_tracer_loses_nothing() {
         }
         assert_eq!(recover(pid).expect("recovers"), Recovered::Thawed);
         assert_eq!(victim.line(), "usr1");
-        assert_eq!(fs::read_to_string(format!("/proc/{pid}/maps")).expect("maps"), before);
+        assert_eq!(victim.maps(), before);
     }
 }
 

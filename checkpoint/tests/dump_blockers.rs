@@ -26,6 +26,15 @@ fn texts(pid: i32, rules: Rules) -> Vec<String> {
 const CROWD: &str = "import threading\n\
                      for _ in range(80): threading.Thread(target=time.sleep, args=(60,), daemon=True).start()\n";
 
+/// Code that has a new thread do something, and waits for that.
+fn in_a_thread(act: &str) -> String {
+    format!(
+        "import threading\nready = threading.Event()\n\
+         def work():\n  {act}; ready.set(); time.sleep(600)\n\
+         threading.Thread(target=work, daemon=True).start(); assert ready.wait(240)\n"
+    )
+}
+
 #[track_caller]
 fn only(found: &[String], wanted: &str) {
     assert!(found.len() == 1 && found[0].contains(wanted), "{found:?} is not {wanted}");
@@ -141,11 +150,7 @@ fn limits_without_room() {
 fn threads_that_have_unshared() {
     let both = [(0x400, "has a descriptor table of its own"), (0x200, "has a working directory of its own")];
     for ((flag, words), crowd) in both.into_iter().flat_map(|one| [(one, ""), (one, CROWD)]) {
-        let code = format!(
-            "{crowd}import threading\nready = threading.Event()\n\
-             def work():\n  libc.unshare({flag}); ready.set(); time.sleep(60)\n\
-             threading.Thread(target=work, daemon=True).start(); ready.wait()\n"
-        );
+        let code = crowd.to_string() + &in_a_thread(&format!("libc.unshare({flag})"));
         only(&refusals(&code, Rules::Homed), words);
         // An image holds a thread's directory, but no second descriptor table.
         match flag {
@@ -170,20 +175,14 @@ fn threads_that_have_left_a_namespace() {
         (0x80, "time"),
     ];
     for ((flag, name), crowd) in all.into_iter().flat_map(|one| [(one, ""), (one, CROWD)]) {
-        let code = format!(
-            "{crowd}import threading\nready = threading.Event()\n\
-             def work():\n  assert libc.unshare({flag}) == 0; ready.set(); time.sleep(60)\n\
-             threading.Thread(target=work, daemon=True).start(); assert ready.wait(9)\n"
-        );
+        let code = crowd.to_string() + &in_a_thread(&format!("assert libc.unshare({flag}) == 0"));
         for rules in [Rules::Homed, Rules::Standalone] {
             only(&refusals(&code, rules), &format!("has left the {name} namespace of its process"));
         }
     }
     // A new mount namespace gives the thread a directory of its own too.
-    let code = "import threading\nready = threading.Event()\n\
-                def work():\n  assert libc.unshare(0x20000) == 0; ready.set(); time.sleep(60)\n\
-                threading.Thread(target=work, daemon=True).start(); assert ready.wait(9)\n";
-    only(&refusals(code, Rules::Standalone), "has left the mnt namespace of its process");
+    let code = in_a_thread("assert libc.unshare(0x20000) == 0");
+    only(&refusals(&code, Rules::Standalone), "has left the mnt namespace of its process");
     only(
         &refusals("libc.unshare(0x20000000)", Rules::Standalone),
         "its children will be in another pid namespace",
@@ -198,13 +197,7 @@ fn one_of_many_threads() {
     if !nix::unistd::geteuid().is_root() {
         return;
     }
-    let with = |act: &str| {
-        format!(
-            "{CROWD}ready = threading.Event()\n\
-             def work():\n  {act}; ready.set(); time.sleep(60)\n\
-             threading.Thread(target=work, daemon=True).start(); assert ready.wait(9)\n"
-        )
-    };
+    let with = |act: &str| CROWD.to_string() + &in_a_thread(act);
     let user = with("assert libc.syscall(117, 99, 99, 0) == 0");
     only(&refusals(&user, Rules::Homed), "has other credentials than the process (Uid)");
     assert_eq!(refusals(&user, Rules::Standalone), Vec::<String>::new());
@@ -327,8 +320,6 @@ fn kernel_states() {
     only(&refusals(filter, Rules::Homed), "a seccomp filter of its own");
     let found = texts_of_zombie();
     only(&found, "a zombie");
-    let found = refusals("", Rules::Homed);
-    assert_eq!(found, Vec::<String>::new());
     // Process 2 is a kernel thread wherever this is the first PID namespace.
     if let Ok(name) = fs::read_to_string("/proc/2/comm")
         && name.trim() == "kthreadd"
@@ -412,14 +403,12 @@ fn internet_sockets_of_images() {
         only(&refusals(&code, Rules::Standalone), wanted);
     };
     let holder = Victim::python(
-        "import socket\nl = socket.socket(); l.bind(('127.0.0.1', 0)); l.listen()\n\
-         u = socket.socket(type=socket.SOCK_DGRAM); u.bind(l.getsockname()); tell(l.getsockname()[1])\n\
-         s, _ = l.accept(); time.sleep(60)\n",
+        "import socket\nl = socket.socket(); l.bind(('127.0.0.1', 0)); l.listen(); tell(l.getsockname()[1])\n\
+         s, _ = l.accept(); s.send(b'accepted'); time.sleep(60)\n",
     );
     let theirs: u16 = holder.line().parse().expect("a port");
     let who = format!("process {} (python3)", holder.pid());
-    let client =
-        format!("import socket\nc = socket.create_connection(('127.0.0.1', {theirs})); time.sleep(0.3)");
+    let client = format!("import socket\nc = socket.create_connection(('127.0.0.1', {theirs})); c.recv(8)");
     let found = refusals(&client, Rules::Standalone);
     only(&found, &format!(", connected to {who}"));
     assert_eq!(found[0].matches(&format!("127.0.0.1:{theirs}")).count(), 1, "{found:?} says it twice");

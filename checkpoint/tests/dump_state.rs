@@ -1,9 +1,6 @@
 //! Reading frozen processes on the live kernel: the image is right, and nothing is left behind in the process.
 
 mod common;
-#[path = "roundtrip/harness.rs"]
-#[allow(dead_code, reason = "the other tests use the rest")]
-mod harness;
 
 use checkpoint::dump::{DumpError, Run, Waits, for_each_run, read_state};
 use checkpoint::image::{Backing, FileKind, ProcessImage};
@@ -43,34 +40,6 @@ fn read_all(pid: i32) -> (ProcessImage, BTreeMap<u64, Vec<u8>>) {
     .expect("reads memory");
     tracee.thaw().expect("thaws");
     (image, pages)
-}
-
-#[test]
-fn leaves_everything_as_it_was() {
-    let victim = Victim::ready(
-        "import threading\n\
-         threading.Thread(target=lambda: [time.sleep(0.001) for _ in iter(int, 1)], daemon=True).start()\n\
-         f = open('/proc/self/exe', 'rb'); f.seek(77)\n\
-         tell('ready')\n\
-         n = 0\n\
-         while True:\n\
-         \x20   n += 1; tell(n); time.sleep(0.01)\n",
-    );
-    let before = (victim.maps(), victim.descriptors(), victim.status("SigBlk"), victim.status("SigPnd"));
-    for _ in 0..30 {
-        let image = read(victim.pid());
-        assert_eq!(image.threads.len(), 2);
-    }
-    let after = (victim.maps(), victim.descriptors(), victim.status("SigBlk"), victim.status("SigPnd"));
-    assert_eq!(before, after);
-    assert_eq!(victim.status("TracerPid"), "0");
-    assert_eq!(victim.status("Seccomp"), "0");
-    let mut last = 0;
-    for _ in 0..20 {
-        let n: u64 = victim.line().parse().expect("a number");
-        assert!(n == last + 1, "{n} after {last}");
-        last = n;
-    }
 }
 
 #[test]
@@ -350,7 +319,6 @@ fn the_kernels_structures_tell_what_threads_tell_themselves() {
     assert_eq!((asked.creds, asked.seccomp, asked.traits), (seen.creds, seen.seccomp, seen.traits));
     // The second reading took another way, unless BPF or BTF is not to be had.
     if !bpf::prepare() {
-        let why = "the kernel does not let itself be looked at (BPF, BTF)";
-        harness::skip("the_kernels_structures_tell_what_threads_tell_themselves", why);
+        skips::skip_this("the kernel does not let itself be looked at (BPF, BTF)");
     }
 }

@@ -5,7 +5,7 @@
 //! PROGRAMS_MOVES=10 PROGRAMS_SEED=7 cargo test --release --test programs -- --nocapture --test-threads 2
 //! ```
 
-use harness::{Case, Running, can_run, run, skip};
+use harness::{Case, Running, can_run, run, skip_this};
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
@@ -112,11 +112,11 @@ impl Place for Alone {
 
 /// Runs a program of the list while it is saved and restored. The tests in the list call this.
 fn moved(program: &Program) {
-    if !can_run(program.name) {
+    if !can_run() {
         return;
     }
     if let Err(why) = works::run(program, &mut Alone::new()) {
-        skip(program.name, &why);
+        skip_this(&why);
     }
 }
 

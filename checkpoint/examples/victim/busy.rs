@@ -1,15 +1,13 @@
 //! Memory that changes all the time, with one kind of change for each case `busy-CASE`. When the test lets the process
 //! go, it checks what it can know of its own memory.
 
-use crate::calls::{PAGE, fill, is_filled, is_wrong, map, ok};
+use crate::calls::{PAGE, PRIVATE, RW, SHARED, advise, end_of, fill, is_filled, is_wrong, map, ok, protect};
 use crate::{Meeting, fail, same};
 use std::arch::asm;
 use std::ffi::CString;
 use std::os::fd::AsRawFd;
 use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 
-const RW: i32 = libc::PROT_READ | libc::PROT_WRITE;
-const PRIVATE: i32 = libc::MAP_PRIVATE | libc::MAP_ANONYMOUS;
 const HUGE: usize = 512;
 
 /// Runs a case. False if the case is none of these.
@@ -32,13 +30,10 @@ pub fn run(case: &str, meeting: &Meeting) -> bool {
         "files" => files(meeting),
         "stack" => stack(meeting),
         "sleeps" => sleeps(meeting),
-        "protect" => protect(meeting),
+        "protect" => protections(meeting),
         "exec" => exec(meeting),
         "shared" => shared(meeting),
-        _ => match name.strip_prefix("steady-").and_then(|rate| rate.parse().ok()) {
-            Some(pages_per_sec) => steady(meeting, pages_per_sec),
-            None => return false,
-        },
+        _ => return false,
     }
     true
 }
@@ -59,7 +54,7 @@ impl Random {
 fn until_let_go(meeting: &Meeting, mut step: impl FnMut(u64)) {
     let go = meeting.dir.join("go");
     step(0);
-    std::fs::write(meeting.dir.join("ready"), b"").expect("tells that it is ready");
+    meeting.tell_ready();
     for n in 1.. {
         step(n);
         if n % 64 == 0 && go.exists() {
@@ -257,10 +252,6 @@ fn adviser(meeting: &Meeting) {
     let memory = map(0, PAGES, RW, PRIVATE, -1);
     let file = std::fs::File::open("/proc/self/exe").expect("opens");
     let copied = map(0, 64, RW, libc::MAP_PRIVATE, file.as_raw_fd());
-    let advise = |at: *mut u8, pages: usize, advice: i32| {
-        // SAFETY: inside what this function has mapped.
-        ok("madvise", unsafe { libc::madvise(at.cast(), pages * PAGE, advice) });
-    };
     let guards = 102;
     // Under tests/restless, freed pages would become zeros while a test compares them.
     let free = if std::env::var_os("RESTLESS").is_some() { libc::MADV_COLD } else { libc::MADV_FREE };
@@ -313,10 +304,7 @@ fn forks(meeting: &Meeting) {
             table[page] = n + 1;
             fill(at(memory, page), PAGE, n + 1);
         }
-        let mut status = 0;
-        // SAFETY: the status outlives the call.
-        unsafe { libc::waitpid(child, &raw mut status, 0) };
-        same("what a child found", status, 0);
+        same("what a child found", end_of(child), 0);
     });
     let wrong =
         (0..PAGES).filter(|&page| table[page] != 0 && !is_filled(at(memory, page), PAGE, table[page]));
@@ -353,10 +341,7 @@ fn forking_threads(meeting: &Meeting) {
                     libc::_exit(i32::from(!has_none));
                 }
             }
-            let mut status = 0;
-            // SAFETY: the status outlives the call.
-            unsafe { libc::waitpid(child, &raw mut status, 0) };
-            same("a child that kept a userfaultfd", status, 0);
+            same("a child that kept a userfaultfd", end_of(child), 0);
         }
     };
     let threads: Vec<_> = (0..16).map(|_| std::thread::spawn(work.clone())).collect();
@@ -428,23 +413,18 @@ fn huge(meeting: &Meeting) {
     let mut random = Random(9);
     let whole = map(0, (COUNT + 1) * HUGE, RW, PRIVATE, -1);
     let memory = (whole as usize).next_multiple_of(HUGE * PAGE) as *mut u8;
-    // SAFETY: inside the mapping.
-    ok("madvise", unsafe { libc::madvise(memory.cast(), COUNT * HUGE * PAGE, libc::MADV_HUGEPAGE) });
+    advise(memory, COUNT * HUGE, libc::MADV_HUGEPAGE);
     fill(memory, COUNT * HUGE * PAGE, 1);
     until_let_go(meeting, |n| {
         let page = random.below(COUNT * HUGE);
         match n % 50 {
             0 => {
                 let huge = at(memory, page / HUGE * HUGE);
-                // SAFETY: inside the mapping.
-                ok("madvise", unsafe { libc::madvise(huge.cast(), HUGE * PAGE, libc::MADV_DONTNEED) });
+                advise(huge, HUGE, libc::MADV_DONTNEED);
             }
             // The memory comes as a huge page again.
             1 => fill(at(memory, page), 64, n),
-            2 => {
-                // SAFETY: inside the mapping.
-                ok("madvise", unsafe { libc::madvise(at(memory, page).cast(), PAGE, libc::MADV_DONTNEED) });
-            }
+            2 => advise(at(memory, page), 1, libc::MADV_DONTNEED),
             _ => fill(at(memory, page), PAGE, n),
         }
         breathe(n);
@@ -460,8 +440,7 @@ fn hugetlb(meeting: &Meeting) {
         let page = random.below(COUNT * HUGE);
         if n % 100 == 0 {
             let huge = at(memory, page / HUGE * HUGE);
-            // SAFETY: inside the mapping.
-            ok("madvise", unsafe { libc::madvise(huge.cast(), HUGE * PAGE, libc::MADV_DONTNEED) });
+            advise(huge, HUGE, libc::MADV_DONTNEED);
         }
         if n % 100 > 50 {
             fill(at(memory, page), PAGE, n);
@@ -483,20 +462,14 @@ fn files(meeting: &Meeting) {
         let page = random.below(PAGES - 8);
         match n % 16 {
             0 => {
+                advise(at(memory, page), 8, libc::MADV_DONTNEED);
                 // SAFETY: inside the mapping.
-                ok("madvise", unsafe {
-                    libc::madvise(at(memory, page).cast(), 8 * PAGE, libc::MADV_DONTNEED)
-                });
-                // SAFETY: as above.
                 let found = unsafe { std::slice::from_raw_parts(at(memory, page), PAGE) };
                 same("a page of the file", found == &contents[page * PAGE..(page + 1) * PAGE], true);
             }
             1 => {
-                let (prot, place) = (libc::PROT_READ | libc::PROT_EXEC, at(memory, page).cast());
-                // SAFETY: inside the mapping, and writable again before anybody writes.
-                ok("mprotect", unsafe { libc::mprotect(place, 4 * PAGE, prot) });
-                // SAFETY: as above.
-                ok("mprotect", unsafe { libc::mprotect(place, 4 * PAGE, RW) });
+                protect(at(memory, page), 4, libc::PROT_READ | libc::PROT_EXEC);
+                protect(at(memory, page), 4, RW);
             }
             // These zeros are not the file's.
             // SAFETY: inside the mapping.
@@ -537,8 +510,7 @@ fn sleeps(meeting: &Meeting) {
     until_let_go(meeting, |n| {
         let page = 1 + random.below(PAGES - 1);
         if n.is_multiple_of(16) {
-            // SAFETY: its own mapping; nothing of it is used between the sleeps.
-            ok("madvise", unsafe { libc::madvise(stack.cast(), PAGES * PAGE, libc::MADV_DONTNEED) });
+            advise(stack, PAGES, libc::MADV_DONTNEED);
         }
         let asked = std::time::Duration::from_micros(200 + 100 * random.below(20) as u64);
         let mut time = [0, asked.as_nanos() as i64];
@@ -558,21 +530,17 @@ fn sleeps(meeting: &Meeting) {
 }
 
 /// Protections change all the time; a part is locked.
-fn protect(meeting: &Meeting) {
+fn protections(meeting: &Meeting) {
     const PAGES: usize = 128;
     let mut random = Random(13);
     let memory = map(0, PAGES, RW, PRIVATE, -1);
     // SAFETY: inside the mapping.
     ok("mlock", unsafe { libc::mlock(at(memory, 100).cast(), 16 * PAGE) });
-    let set = |page: usize, count: usize, prot: i32| {
-        // SAFETY: inside the mapping.
-        ok("mprotect", unsafe { libc::mprotect(at(memory, page).cast(), count * PAGE, prot) });
-    };
     until_let_go(meeting, |n| {
         let (page, count) = (random.below(PAGES - 8), 1 + random.below(8));
-        set(page, count, RW);
+        protect(at(memory, page), count, RW);
         fill(at(memory, page), count * PAGE, n + 1);
-        set(page, count, [libc::PROT_NONE, libc::PROT_READ, RW, RW][random.below(4)]);
+        protect(at(memory, page), count, [libc::PROT_NONE, libc::PROT_READ, RW, RW][random.below(4)]);
         breathe(n);
     });
 }
@@ -598,7 +566,7 @@ fn exec(meeting: &Meeting) {
 
 /// Memory shared with a child that writes to it, and private memory beside it.
 fn shared(meeting: &Meeting) {
-    let memory = map(0, 64, RW, libc::MAP_SHARED | libc::MAP_ANONYMOUS, -1);
+    let memory = map(0, 64, RW, SHARED, -1);
     let private = map(0, 64, RW, PRIVATE, -1);
     // SAFETY: this process has one thread.
     let child = ok("fork", unsafe { libc::fork() });
@@ -617,37 +585,4 @@ fn shared(meeting: &Meeting) {
     });
     // SAFETY: a child of this process' own.
     unsafe { libc::kill(child, libc::SIGKILL) };
-}
-
-/// Dirties pages of 256 MiB at a steady rate, and computes in between. The number of its steps, in the first word of
-/// `DIR/steps`, shows how far it is slowed down.
-fn steady(meeting: &Meeting, pages_per_sec: f64) {
-    let pages = (256 << 20) / PAGE;
-    let memory = map(0, pages, RW, PRIVATE, -1);
-    fill(memory, pages * PAGE, 1);
-    let counter = map(0, 1, RW, libc::MAP_SHARED, {
-        let path = meeting.dir.join("steps");
-        std::fs::write(&path, [0; PAGE]).expect("writes");
-        let file = std::fs::File::options().read(true).write(true).open(path).expect("opens");
-        std::os::fd::IntoRawFd::into_raw_fd(file)
-    });
-    let mut random = Random(16);
-    let start = crate::calls::now();
-    let (mut written, mut steps, mut state) = (0u64, 0u64, 1u64);
-    until_let_go(meeting, |_| {
-        for _ in 0..200 {
-            state = std::hint::black_box(state.wrapping_mul(6364136223846793005).wrapping_add(1));
-        }
-        steps += 1;
-        // SAFETY: the counter's page.
-        unsafe { counter.cast::<u64>().write_volatile(steps) };
-        if steps % 16 == 0 {
-            let due = ((crate::calls::now() - start) * pages_per_sec) as u64;
-            while written < due {
-                // SAFETY: inside the mapping.
-                unsafe { at(memory, random.below(pages)).cast::<u64>().write_volatile(state) };
-                written += 1;
-            }
-        }
-    });
 }

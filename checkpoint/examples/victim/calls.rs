@@ -18,6 +18,27 @@ pub fn map(at: usize, pages: usize, prot: i32, flags: i32, fd: i32) -> *mut u8 {
 }
 
 pub const PAGE: usize = 4096;
+pub const RW: i32 = libc::PROT_READ | libc::PROT_WRITE;
+pub const PRIVATE: i32 = libc::MAP_PRIVATE | libc::MAP_ANONYMOUS;
+pub const SHARED: i32 = libc::MAP_SHARED | libc::MAP_ANONYMOUS;
+
+pub fn protect(at: *mut u8, pages: usize, prot: i32) {
+    // SAFETY: a range that the caller has mapped.
+    ok("mprotect", unsafe { libc::mprotect(at.cast(), pages * PAGE, prot) });
+}
+
+pub fn advise(at: *mut u8, pages: usize, advice: i32) {
+    // SAFETY: a range that the caller has mapped, and to which no reference points.
+    ok("madvise", unsafe { libc::madvise(at.cast(), pages * PAGE, advice) });
+}
+
+/// The flags of the mapping that begins at an address, as `/proc` tells them.
+pub fn flags_of(at: *const u8) -> String {
+    let text = std::fs::read_to_string("/proc/self/smaps").expect("smaps");
+    let start = format!("{:x}-", at as usize);
+    let mut lines = text.lines().skip_while(|line| !line.starts_with(&start));
+    lines.find_map(|line| line.strip_prefix("VmFlags:")).unwrap_or_default().trim().to_string()
+}
 
 /// Writes a pattern that depends on `seed` and the place.
 pub fn fill(at: *mut u8, bytes: usize, seed: u64) {
@@ -67,12 +88,68 @@ fn pattern(seed: u64, word: usize) -> u64 {
     (product ^ product >> 32) | 1
 }
 
+/// The time on a clock.
+pub fn time_on(clock: i32) -> libc::timespec {
+    let mut time = millis(0);
+    // SAFETY: `time` outlives the call.
+    unsafe { libc::clock_gettime(clock, &raw mut time) };
+    time
+}
+
+pub fn millis(ms: i64) -> libc::timespec {
+    libc::timespec { tv_sec: ms / 1000, tv_nsec: ms % 1000 * 1_000_000 }
+}
+
 /// Seconds on CLOCK_MONOTONIC.
 pub fn now() -> f64 {
-    let mut time = libc::timespec { tv_sec: 0, tv_nsec: 0 };
-    // SAFETY: `time` outlives the call.
-    unsafe { libc::clock_gettime(libc::CLOCK_MONOTONIC, &raw mut time) };
+    let time = time_on(libc::CLOCK_MONOTONIC);
     time.tv_sec as f64 + time.tv_nsec as f64 / 1e9
+}
+
+pub fn tid() -> i32 {
+    // SAFETY: no arguments.
+    unsafe { libc::gettid() }
+}
+
+pub fn pipe(flags: i32) -> [i32; 2] {
+    let mut ends = [0; 2];
+    // SAFETY: room for two.
+    ok("pipe2", unsafe { libc::pipe2(ends.as_mut_ptr(), flags) });
+    ends
+}
+
+/// Waits for the end of a child, and gives its status (wait(2)).
+pub fn end_of(child: i32) -> i32 {
+    let mut status = 0;
+    // SAFETY: `status` outlives the call.
+    ok("waitpid", unsafe { libc::waitpid(child, &raw mut status, 0) });
+    status
+}
+
+pub fn set_of(signals: &[i32]) -> libc::sigset_t {
+    // SAFETY: a sigset_t is plain data, made valid by sigemptyset.
+    unsafe {
+        let mut set = std::mem::zeroed();
+        libc::sigemptyset(&raw mut set);
+        for &signal in signals {
+            libc::sigaddset(&raw mut set, signal);
+        }
+        set
+    }
+}
+
+/// Blocks signals in this thread, and gives their set.
+pub fn block(signals: &[i32]) -> libc::sigset_t {
+    let set = set_of(signals);
+    // SAFETY: `set` outlives the call.
+    unsafe { libc::pthread_sigmask(libc::SIG_BLOCK, &raw const set, std::ptr::null_mut()) };
+    set
+}
+
+/// prctl(2) with an option that takes no pointer.
+pub fn prctl(option: i32, value: u64, more: u64) -> i32 {
+    // SAFETY: the callers' options take no pointers.
+    unsafe { libc::prctl(option, value, more, 0, 0) }
 }
 
 /// The value of a line of the thread's `/proc` status.

@@ -54,7 +54,7 @@ pub fn run(meeting: &Meeting) {
         std::fs::write(&new, &text).expect("written");
         std::fs::rename(&new, &path).expect("renamed");
         if rounds == 3 {
-            std::fs::write(meeting.dir.join("ready"), b"").expect("tells that it is ready");
+            meeting.tell_ready();
         }
         rounds += 1;
         std::thread::sleep(std::time::Duration::from_millis(5));

@@ -1,7 +1,7 @@
 //! Timers of every kind: the time left and the timer's clock must agree, however long a dump takes.
 
-use crate::calls::ok;
-use crate::{Meeting, fail, same};
+use crate::calls::{block, ok, set_of, tid, time_on};
+use crate::{Meeting, fail, join, same};
 use std::mem::zeroed;
 use std::ptr::null_mut;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -19,10 +19,7 @@ fn ns(time: libc::timespec) -> i64 {
 }
 
 fn now(clock: i32) -> i64 {
-    let mut time = spec(0);
-    // SAFETY: `time` outlives the call.
-    unsafe { libc::clock_gettime(clock, &raw mut time) };
-    ns(time)
+    ns(time_on(clock))
 }
 
 fn create(clock: i32, notify: i32, signal: i32, tid: i32) -> libc::timer_t {
@@ -69,18 +66,6 @@ fn is_due(what: &str, clock: i32, due: i64, left: impl Fn() -> i64) {
     let after = now(clock);
     if rest <= 0 || due < before + rest - SLACK || due > after + rest + 1_000_000 {
         fail(&format!("{what} is due at {due}, not at {} to {}", before + rest, after + rest));
-    }
-}
-
-fn set_of(signals: &[i32]) -> libc::sigset_t {
-    // SAFETY: plain data, then filled.
-    unsafe {
-        let mut set: libc::sigset_t = zeroed();
-        libc::sigemptyset(&raw mut set);
-        for &signal in signals {
-            libc::sigaddset(&raw mut set, signal);
-        }
-        set
     }
 }
 
@@ -178,8 +163,7 @@ static END: AtomicBool = AtomicBool::new(false);
 
 fn worker(signal: i32) -> Worker {
     let (tell, hear) = std::sync::mpsc::channel();
-    // SAFETY: no preconditions.
-    let main = unsafe { libc::gettid() };
+    let main = tid();
     let thread = std::thread::spawn(move || {
         let mut clock = 0;
         // SAFETY: room for one number.
@@ -229,9 +213,7 @@ impl Worker {
             }
         }
         END.store(true, Ordering::SeqCst);
-        if self.thread.join().is_err() {
-            fail("a thread has panicked");
-        }
+        join(self.thread);
     }
 }
 
@@ -255,9 +237,7 @@ const CLOCKS: [(&str, i32); 4] = [
 pub fn run(meeting: &Meeting) {
     let rt = libc::SIGRTMIN();
     let (told, waits, by_day, fires, cpu) = (rt + 1, rt + 2, rt + 3, rt + 4, rt + 5);
-    let blocked = set_of(&[told, waits, by_day, fires, cpu]);
-    // SAFETY: the set outlives the call.
-    unsafe { libc::pthread_sigmask(libc::SIG_BLOCK, &raw const blocked, null_mut()) };
+    block(&[told, waits, by_day, fires, cpu]);
 
     let deadlines = CLOCKS.map(|(name, clock)| {
         // If a timer sends no signal, the kernel does not say whether it was set to a time of day

@@ -1,9 +1,8 @@
 //! Descriptors: what they share, their flags, and the kinds that have no file behind them.
 
-use crate::calls::ok;
-use crate::{Meeting, fail, same};
+use crate::calls::{block, millis, ok, pipe};
+use crate::{Meeting, fail, same, wait_until};
 use std::ffi::CString;
-use std::mem::zeroed;
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 use std::ptr::null_mut;
@@ -62,16 +61,8 @@ fn dup_to(fd: i32, number: i32, flags: i32) -> i32 {
     ok("dup3", unsafe { libc::dup3(fd, number, flags) })
 }
 
-fn pipe(flags: i32) -> [i32; 2] {
-    let mut ends = [0; 2];
-    // SAFETY: room for two.
-    ok("pipe2", unsafe { libc::pipe2(ends.as_mut_ptr(), flags) });
-    ends
-}
-
 fn timer_fd(first_ms: i64, interval_ms: i64) -> i32 {
-    let time = |ms: i64| libc::timespec { tv_sec: ms / 1000, tv_nsec: ms % 1000 * 1_000_000 };
-    let spec = libc::itimerspec { it_interval: time(interval_ms), it_value: time(first_ms) };
+    let spec = libc::itimerspec { it_interval: millis(interval_ms), it_value: millis(first_ms) };
     // SAFETY: `spec` outlives the call.
     unsafe {
         let fd = ok("timerfd_create", libc::timerfd_create(libc::CLOCK_MONOTONIC, libc::TFD_NONBLOCK));
@@ -97,13 +88,9 @@ const USR1: i32 = libc::SIGUSR1;
 
 impl Kernel {
     fn make() -> Kernel {
+        let set = block(&[USR1, libc::SIGRTMIN() + 5]);
         // SAFETY: no pointers but to a set that outlives the calls.
         let (count, semaphore, signals) = unsafe {
-            let mut set: libc::sigset_t = zeroed();
-            libc::sigemptyset(&raw mut set);
-            libc::sigaddset(&raw mut set, USR1);
-            libc::sigaddset(&raw mut set, libc::SIGRTMIN() + 5);
-            libc::pthread_sigmask(libc::SIG_BLOCK, &raw const set, null_mut());
             (
                 ok("eventfd", libc::eventfd(7, libc::EFD_NONBLOCK)),
                 ok("eventfd", libc::eventfd(3, libc::EFD_SEMAPHORE | libc::EFD_NONBLOCK)),
@@ -157,10 +144,7 @@ impl Kernel {
             [read(self.orphan, 9), read(self.orphan, 9)],
             [b"left".to_vec(), vec![]],
         );
-        let deadline = std::time::Instant::now() + std::time::Duration::from_secs(6);
-        while ready(self.epoll) != [12] && std::time::Instant::now() < deadline {
-            std::thread::sleep(std::time::Duration::from_millis(20));
-        }
+        wait_until("the timerfd has not expired", || ready(self.epoll) == [12]);
         same("a timerfd", word(self.soon), 1);
     }
 }

@@ -1,6 +1,6 @@
 //! Identity and place of a process: everything that `/proc` and the kernel tell about it.
 
-use crate::calls::{ok, status};
+use crate::calls::{ok, prctl, status};
 use crate::{Meeting, same};
 use std::mem::zeroed;
 
@@ -31,11 +31,6 @@ fn link(name: &str) -> String {
         .unwrap_or_default()
 }
 
-fn prctl(option: i32) -> i32 {
-    // SAFETY: these options take no pointers.
-    unsafe { libc::prctl(option, 0, 0, 0, 0) }
-}
-
 /// Everything about this process, in words.
 fn describe() -> Vec<String> {
     let mut all: Vec<String> = STATUS.iter().map(|key| format!("{key} {}", status(key))).collect();
@@ -52,7 +47,7 @@ fn describe() -> Vec<String> {
         libc::PR_GET_KEEPCAPS,
         libc::PR_GET_THP_DISABLE,
     ] {
-        all.push(format!("prctl {option} {}", prctl(option)));
+        all.push(format!("prctl {option} {}", prctl(option, 0, 0)));
     }
     let (mut subreaper, mut death) = (0i32, 0i32);
     // SAFETY: both outlive the calls; the others take no pointers.

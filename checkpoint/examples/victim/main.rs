@@ -2,7 +2,7 @@
 //!
 //! `victim CASE DIR` prepares the case, makes `DIR/ready`, waits for `DIR/go`, checks, prints a line `PASS CASE`, and
 //! exits with 0. A failed check is printed as `FAIL …`, and the exit status is 1. Cases `busy-…` never rest, and check
-//! themselves when they are let go. Cases `threads-N`, `mappings-N`, `processes-N`, `mebibytes-N` have N of these.
+//! themselves when they are let go. Cases `threads-N`, `mappings-N`, `processes-N` have N of these.
 //! `victim exec PROGRAM ARG…` runs a program with nothing but the standard streams open.
 //!
 //! The program calls the C library directly: what is under test is what the kernel does for it.
@@ -38,18 +38,27 @@ pub struct Meeting {
 }
 
 impl Meeting {
+    pub fn tell_ready(&self) {
+        std::fs::write(self.dir.join("ready"), b"").expect("tells that it is ready");
+    }
+
     /// Tells the test that all is prepared, and returns when the test lets this process go on.
     pub fn pause(&self) {
-        std::fs::write(self.dir.join("ready"), b"").expect("tells that it is ready");
+        self.tell_ready();
         self.await_go();
     }
 
     pub fn await_go(&self) {
-        let deadline = Instant::now() + Duration::from_secs(300);
-        while !self.dir.join("go").exists() {
-            assert!(Instant::now() < deadline, "nobody lets us go");
-            std::thread::sleep(Duration::from_millis(10));
-        }
+        wait_until("nobody lets us go", || self.dir.join("go").exists());
+    }
+}
+
+/// Waits for a condition. The limit only ends a process whose test has failed.
+pub fn wait_until(what: &str, holds: impl Fn() -> bool) {
+    let deadline = Instant::now() + Duration::from_secs(300);
+    while !holds() {
+        assert!(Instant::now() < deadline, "{what}");
+        std::thread::sleep(Duration::from_millis(10));
     }
 }
 
@@ -65,6 +74,13 @@ pub fn fail(what: &str) {
 pub fn same<T: PartialEq + std::fmt::Debug>(what: &str, found: T, wanted: T) {
     if found != wanted {
         fail(&format!("{what}: {found:?} instead of {wanted:?}"));
+    }
+}
+
+/// Waits for the end of a thread, and notes a panic as a failed check.
+pub fn join(thread: std::thread::JoinHandle<()>) {
+    if thread.join().is_err() {
+        fail("a thread has panicked");
     }
 }
 

@@ -1,13 +1,13 @@
 //! System calls that the freeze interrupts: each must end as if nothing had happened.
 
-use crate::calls::now;
-use crate::{Meeting, fail, same};
+use crate::calls::{millis, now, pipe, set_of, tid, time_on};
+use crate::{Meeting, fail, join, same, wait_until};
 use std::mem::zeroed;
 use std::ptr::{null, null_mut};
 use std::sync::atomic::{AtomicI32, AtomicU32, Ordering};
 use std::thread::JoinHandle;
 
-/// Length of each wait, ms.
+/// Length of each wait, ms: whole seconds.
 pub const WAIT: i64 = 4_000;
 /// Longest delay that is not due to the freeze, s: on a busy machine a thread waits for its turn.
 const LATE: f64 = 0.3;
@@ -32,8 +32,11 @@ pub fn watch_gaps() {
     });
 }
 
-pub fn time(ms: i64) -> libc::timespec {
-    libc::timespec { tv_sec: ms / 1000, tv_nsec: ms % 1000 * 1_000_000 }
+/// The time on a clock at which a wait that begins at this moment is to end.
+pub fn end_on(clock: i32) -> libc::timespec {
+    let mut end = time_on(clock);
+    end.tv_sec += WAIT / 1000;
+    end
 }
 
 pub fn errno() -> i32 {
@@ -67,27 +70,18 @@ fn timeouts() -> Vec<JoinHandle<()>> {
     vec![
         waits("nanosleep", (0, 0), || {
             // SAFETY: the time outlives the call; a null remainder is allowed.
-            unsafe { libc::nanosleep(&time(WAIT), null_mut()) }.into()
+            unsafe { libc::nanosleep(&millis(WAIT), null_mut()) }.into()
         }),
         waits("nanosleep with remainder", (0, 0), || {
-            let mut left = time(0);
+            let mut left = millis(0);
             // SAFETY: as above.
-            unsafe { libc::nanosleep(&time(WAIT), &raw mut left) }.into()
+            unsafe { libc::nanosleep(&millis(WAIT), &raw mut left) }.into()
         }),
         waits("clock_nanosleep to a time", (0, 0), || {
-            let mut end = time(0);
+            let end = end_on(libc::CLOCK_MONOTONIC);
             // SAFETY: as above.
-            unsafe {
-                libc::clock_gettime(libc::CLOCK_MONOTONIC, &raw mut end);
-                end.tv_sec += WAIT / 1000;
-                end.tv_nsec += WAIT % 1000 * 1_000_000;
-                if end.tv_nsec >= 1_000_000_000 {
-                    end.tv_sec += 1;
-                    end.tv_nsec -= 1_000_000_000;
-                }
-                libc::clock_nanosleep(libc::CLOCK_MONOTONIC, libc::TIMER_ABSTIME, &raw const end, null_mut())
-                    .into()
-            }
+            unsafe { libc::clock_nanosleep(libc::CLOCK_MONOTONIC, libc::TIMER_ABSTIME, &end, null_mut()) }
+                .into()
         }),
         // SAFETY: as above.
         waits("poll", (0, 0), || unsafe { libc::poll(null_mut(), 0, WAIT as i32) }.into()),
@@ -99,7 +93,7 @@ fn timeouts() -> Vec<JoinHandle<()>> {
         waits("futex", (-1, libc::ETIMEDOUT), || {
             let word = AtomicU32::new(5);
             // SAFETY: as above.
-            unsafe { libc::syscall(libc::SYS_futex, word.as_ptr(), libc::FUTEX_WAIT, 5, &time(WAIT)) }
+            unsafe { libc::syscall(libc::SYS_futex, word.as_ptr(), libc::FUTEX_WAIT, 5, &millis(WAIT)) }
         }),
         waits("epoll_wait", (0, 0), || {
             let mut event = libc::epoll_event { events: 0, u64: 0 };
@@ -114,37 +108,30 @@ fn timeouts() -> Vec<JoinHandle<()>> {
             // SAFETY: as above.
             unsafe {
                 let epoll = libc::epoll_create1(0);
-                libc::syscall(libc::SYS_epoll_pwait2, epoll, &raw mut event, 1, &time(WAIT), 0, 8)
+                libc::syscall(libc::SYS_epoll_pwait2, epoll, &raw mut event, 1, &millis(WAIT), 0, 8)
             }
         }),
         // SAFETY: as above.
-        waits("ppoll", (0, 0), || unsafe { libc::ppoll(null_mut(), 0, &time(WAIT), null()) }.into()),
+        waits("ppoll", (0, 0), || unsafe { libc::ppoll(null_mut(), 0, &millis(WAIT), null()) }.into()),
         waits("pselect", (0, 0), || {
             // SAFETY: as above.
-            unsafe { libc::pselect(0, null_mut(), null_mut(), null_mut(), &time(WAIT), null()) }.into()
+            unsafe { libc::pselect(0, null_mut(), null_mut(), null_mut(), &millis(WAIT), null()) }.into()
         }),
         waits("clock_nanosleep on another clock", (0, 0), || {
             // SAFETY: as above.
-            unsafe { libc::clock_nanosleep(libc::CLOCK_BOOTTIME, 0, &time(WAIT), null_mut()) }.into()
+            unsafe { libc::clock_nanosleep(libc::CLOCK_BOOTTIME, 0, &millis(WAIT), null_mut()) }.into()
         }),
         waits("futex until a time", (-1, libc::ETIMEDOUT), || {
             let word = AtomicU32::new(5);
-            let mut end = time(0);
+            let end = end_on(libc::CLOCK_MONOTONIC);
             // SAFETY: as above.
             unsafe {
-                libc::clock_gettime(libc::CLOCK_MONOTONIC, &raw mut end);
-                end.tv_sec += WAIT / 1000;
                 libc::syscall(libc::SYS_futex, word.as_ptr(), libc::FUTEX_WAIT_BITSET, 5, &end, 0, u32::MAX)
             }
         }),
         waits("sigtimedwait", (-1, libc::EAGAIN), || {
             // SAFETY: as above.
-            unsafe {
-                let mut set: libc::sigset_t = zeroed();
-                libc::sigemptyset(&raw mut set);
-                libc::sigaddset(&raw mut set, libc::SIGUSR1);
-                libc::sigtimedwait(&raw const set, null_mut(), &time(WAIT)).into()
-            }
+            unsafe { libc::sigtimedwait(&set_of(&[libc::SIGUSR1]), null_mut(), &millis(WAIT)) }.into()
         }),
     ]
 }
@@ -158,7 +145,7 @@ fn sleeps_with_nowhere_to_write() -> JoinHandle<()> {
         while now() - begun < WAIT as f64 / 1000.0 {
             let clock = libc::CLOCK_MONOTONIC;
             // SAFETY: the time outlives the call; the kernel checks the other address.
-            let got = unsafe { libc::clock_nanosleep(clock, 0, &time(100), std::ptr::dangling_mut()) };
+            let got = unsafe { libc::clock_nanosleep(clock, 0, &millis(100), std::ptr::dangling_mut()) };
             same("a sleep whose remainder cannot be written", got, 0);
         }
     })
@@ -182,10 +169,7 @@ pub fn run(meeting: &Meeting) {
     watch_gaps();
     let mut threads = timeouts();
     threads.push(sleeps_with_nowhere_to_write());
-    let mut ends = [0; 2];
-    // SAFETY: room for two.
-    unsafe { libc::pipe2(ends.as_mut_ptr(), 0) };
-    let [reading, writing] = ends;
+    let [reading, writing] = pipe(0);
     threads.push(waits("read", (5, 0), move || {
         let mut bytes = [0u8; 5];
         // SAFETY: the buffer has the length given.
@@ -196,11 +180,7 @@ pub fn run(meeting: &Meeting) {
     pause_while_all_wait(threads.len(), meeting);
     // SAFETY: the buffer has the length given.
     unsafe { libc::write(writing, b"hello".as_ptr().cast(), 5) };
-    for thread in threads {
-        if thread.join().is_err() {
-            fail("a thread has panicked");
-        }
-    }
+    threads.into_iter().for_each(join);
 }
 
 /// Result and errno.
@@ -217,10 +197,8 @@ extern "C" fn handled(_: i32) {
 /// Is frozen in calls while signals with handlers are pending. When the process goes on, the kernel repeats or ends
 /// each call as the signal's action says.
 pub fn with_handlers(meeting: &Meeting) {
-    let mut ends = [0; 2];
-    // SAFETY: room for two; the actions outlive the calls, and the handler only counts.
+    // SAFETY: the actions outlive the calls, and the handler only counts.
     unsafe {
-        libc::pipe2(ends.as_mut_ptr(), 0);
         for (signal, flags) in [(libc::SIGUSR1, 0), (libc::SIGUSR2, libc::SA_RESTART)] {
             let mut action: libc::sigaction = zeroed();
             action.sa_sigaction = handled as extern "C" fn(i32) as usize;
@@ -228,7 +206,7 @@ pub fn with_handlers(meeting: &Meeting) {
             libc::sigaction(signal, &raw const action, null_mut());
         }
     }
-    let [reading, writing] = ends;
+    let [reading, writing] = pipe(0);
     let read_one = move || {
         let mut byte = 0u8;
         // SAFETY: room for one.
@@ -246,7 +224,7 @@ pub fn with_handlers(meeting: &Meeting) {
             libc::SIGUSR2,
             (-1, libc::EINTR),
             // SAFETY: as above.
-            Box::new(call(|| unsafe { libc::nanosleep(&time(100_000), null_mut()) }.into())),
+            Box::new(call(|| unsafe { libc::nanosleep(&millis(100_000), null_mut()) }.into())),
         ),
         (
             "poll, SA_RESTART",
@@ -293,32 +271,25 @@ pub fn with_handlers(meeting: &Meeting) {
         .map(|(name, signal, wanted, call)| {
             let (tell, hear) = std::sync::mpsc::channel();
             let thread = std::thread::spawn(move || {
-                // SAFETY: no preconditions.
-                tell.send(unsafe { libc::gettid() }).expect("told");
-                UP.fetch_add(1, Ordering::SeqCst);
+                tell.send(tid()).expect("told");
                 same(name, call(), wanted);
             });
             (hear.recv().expect("a TID"), signal, thread)
         })
         .collect();
-    while UP.load(Ordering::SeqCst) != count {
-        std::thread::yield_now();
+    for (tid, _, _) in &threads {
+        let stat = || std::fs::read_to_string(format!("/proc/self/task/{tid}/stat")).expect("stat");
+        wait_until("a thread is not in its call", || stat().contains(") S "));
     }
-    std::thread::sleep(std::time::Duration::from_millis(200));
     let list: Vec<String> = threads.iter().map(|(tid, signal, _)| format!("{tid} {signal}")).collect();
     std::fs::write(meeting.dir.join("threads"), list.join("\n")).expect("written");
     meeting.pause();
-    let deadline = now() + 30.0;
-    while HANDLED.load(Ordering::SeqCst) < count && now() < deadline {
-        std::thread::sleep(std::time::Duration::from_millis(10));
-    }
+    wait_until("a handler has not run", || HANDLED.load(Ordering::SeqCst) >= count);
     std::thread::sleep(std::time::Duration::from_millis(200));
     // SAFETY: one byte.
     unsafe { libc::write(writing, b"x".as_ptr().cast(), 1) };
     for (_, _, thread) in threads {
-        if thread.join().is_err() {
-            fail("a thread has panicked");
-        }
+        join(thread);
     }
     same("signals handled", HANDLED.load(Ordering::SeqCst), count);
 }

@@ -1,8 +1,8 @@
-//! Many of one thing: threads, mappings, processes, memory. All threads and processes block while they wait, so that a
+//! Many of one thing: threads, mappings, processes. All threads and processes block while they wait, so that a
 //! measurement beside them is not disturbed.
 
-use crate::calls::{PAGE, fill, is_filled, map, ok};
-use crate::{Meeting, fail, same};
+use crate::calls::{PAGE, PRIVATE, RW, end_of, fill, is_filled, map, ok, pipe, protect, tid};
+use crate::{Meeting, same};
 use std::io::Read;
 use std::os::fd::FromRawFd;
 use std::sync::{Arc, Condvar, Mutex};
@@ -15,15 +15,9 @@ pub fn run(case: &str, meeting: &Meeting) -> bool {
         "threads" => threads(number, meeting),
         "mappings" => mappings(number, meeting),
         "processes" => processes(number, meeting),
-        "mebibytes" => memory(number, meeting),
         _ => return false,
     }
     true
-}
-
-fn tid() -> i64 {
-    // SAFETY: no arguments.
-    unsafe { libc::syscall(libc::SYS_gettid) }
 }
 
 /// Threads that each find their number, their name, their stack and their floating-point registers unchanged.
@@ -66,20 +60,17 @@ fn threads(number: u64, meeting: &Meeting) {
 /// A range in which every second page has another protection, and each page has its own contents.
 fn mappings(number: u64, meeting: &Meeting) {
     let number = number as usize;
-    let rw = libc::PROT_READ | libc::PROT_WRITE;
     // The range lies between two pages with which nothing merges.
-    let whole = map(0, number + 2, libc::PROT_NONE, libc::MAP_PRIVATE | libc::MAP_ANONYMOUS, -1);
+    let whole = map(0, number + 2, libc::PROT_NONE, PRIVATE, -1);
     // SAFETY: inside what was just mapped.
     let at = unsafe { whole.add(PAGE) };
-    // SAFETY: the range is this function's own.
-    ok("mprotect", unsafe { libc::mprotect(at.cast(), number * PAGE, rw) });
+    protect(at, number, RW);
     for n in 0..number {
         // SAFETY: inside what was just mapped.
         let page = unsafe { at.add(n * PAGE) };
         fill(page, 64, n as u64);
         if n % 2 == 1 {
-            // SAFETY: the page is this function's own.
-            ok("mprotect", unsafe { libc::mprotect(page.cast(), PAGE, libc::PROT_READ) });
+            protect(page, 1, libc::PROT_READ);
         }
     }
     let count = || {
@@ -104,13 +95,7 @@ fn mappings(number: u64, meeting: &Meeting) {
 /// itself unchanged.
 fn processes(number: u64, meeting: &Meeting) {
     const BRANCHES: u64 = 20;
-    let make_pipe = || {
-        let mut pipe = [0; 2];
-        // SAFETY: the array outlives the call.
-        ok("pipe", unsafe { libc::pipe(pipe.as_mut_ptr()) });
-        pipe
-    };
-    let (pipe, up) = (make_pipe(), make_pipe());
+    let (pipe, up) = (pipe(0), pipe(0));
     let branches = BRANCHES.min(number - 1);
     let mut children = Vec::new();
     for n in 0..branches {
@@ -150,9 +135,7 @@ fn fork(work: impl FnOnce() -> bool) -> i32 {
 }
 
 fn ends_well(pid: i32) -> bool {
-    let mut status = 0;
-    // SAFETY: the status outlives the call.
-    unsafe { libc::waitpid(pid, &raw mut status, 0) == pid && status == 0 }
+    end_of(pid) == 0
 }
 
 /// Tells that the process is there, and blocks until nobody can write to the pipe any more. True if the process is what
@@ -175,16 +158,4 @@ fn wait_at(pipe: [i32; 2], up: [i32; 2], mark: u64) -> bool {
     let mut reading = unsafe { std::fs::File::from_raw_fd(pipe[0]) };
     let end = reading.read(&mut [0; 1]);
     matches!(end, Ok(0)) && me() == before && std::hint::black_box(memory) == vec![mark; 600]
-}
-
-/// This many mebibytes of memory that does not compress.
-fn memory(mebibytes: u64, meeting: &Meeting) {
-    let bytes = (mebibytes << 20) as usize;
-    let rw = libc::PROT_READ | libc::PROT_WRITE;
-    let at = map(0, bytes / PAGE, rw, libc::MAP_PRIVATE | libc::MAP_ANONYMOUS, -1);
-    fill(at, bytes, mebibytes);
-    meeting.pause();
-    if !is_filled(at, bytes, mebibytes) {
-        fail("the memory is not as it was");
-    }
 }

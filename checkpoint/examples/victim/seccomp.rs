@@ -1,7 +1,7 @@
 //! System-call filters and credentials of single threads.
 
-use crate::calls::{ok, status};
-use crate::{Meeting, fail, same};
+use crate::calls::{ok, pipe, status};
+use crate::{Meeting, join, same, wait_until};
 use std::sync::mpsc;
 use std::thread::JoinHandle;
 
@@ -51,9 +51,7 @@ fn thread(
 fn end(threads: Vec<(mpsc::Sender<()>, JoinHandle<()>)>) {
     for (go, thread) in threads {
         go.send(()).expect("told");
-        if thread.join().is_err() {
-            fail("a thread has panicked");
-        }
+        join(thread);
     }
 }
 
@@ -96,9 +94,7 @@ pub fn filters(meeting: &Meeting) {
     });
     meeting.pause();
     mine();
-    if sleeps.join().is_err() {
-        fail("a thread has panicked");
-    }
+    join(sleeps);
     end(vec![before, sleeper]);
     // One thread has a filter that this one does not have.
     same("TSYNC", forbid(libc::SYS_getsid, 74, TSYNC) > 0, true);
@@ -115,10 +111,7 @@ pub fn filters(meeting: &Meeting) {
 
 /// A thread in strict mode, which may only read, write and exit. The other thread waits, and ends the process.
 pub fn strict(meeting: &Meeting) {
-    let mut ends = [0; 2];
-    // SAFETY: room for two.
-    ok("pipe", unsafe { libc::pipe(ends.as_mut_ptr()) });
-    let [reading, writing] = ends;
+    let [reading, writing] = pipe(0);
     let (tell, hear) = mpsc::channel();
     std::thread::spawn(move || {
         tell.send(()).expect("told");
@@ -148,11 +141,7 @@ pub fn strict(meeting: &Meeting) {
     same("own mode", status("Seccomp"), "0".to_string());
     // SAFETY: one byte.
     unsafe { libc::write(writing, b"x".as_ptr().cast(), 1) };
-    let deadline = crate::calls::now() + 20.0;
-    while other().is_some() && crate::calls::now() < deadline {
-        std::thread::yield_now();
-    }
-    same("the other thread is there", other().is_some(), false);
+    wait_until("the other thread is there", || other().is_none());
 }
 
 /// Threads with users, groups and capabilities of their own.

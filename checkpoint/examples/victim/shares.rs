@@ -1,7 +1,7 @@
 //! Processes that share what threads share, and threads that do not (clone(2), unshare(2)).
 
-use super::calls::{PAGE, map, ok};
-use super::{Meeting, same};
+use crate::calls::{PAGE, PRIVATE, RW, SHARED, end_of, map, ok, status};
+use crate::{Meeting, same, wait_until};
 use std::sync::atomic::{AtomicI32, AtomicU64, Ordering::SeqCst};
 use std::sync::{Arc, Barrier};
 
@@ -23,8 +23,7 @@ static WORD: AtomicU64 = AtomicU64::new(1);
 const STACK: usize = 16;
 
 fn make(slot: &Slot, flags: i32) -> i32 {
-    let kind = libc::MAP_PRIVATE | libc::MAP_ANONYMOUS;
-    let stack = map(0, STACK, libc::PROT_READ | libc::PROT_WRITE, kind, -1);
+    let stack = map(0, STACK, RW, PRIVATE, -1);
     let arg = (&raw const *slot).cast_mut().cast();
     // SAFETY: `work` runs on its own stack, and uses nothing of this program but what is shared on purpose.
     unsafe { libc::clone(work, stack.add(STACK * PAGE).cast(), flags | libc::SIGCHLD, arg) }
@@ -65,8 +64,7 @@ fn matrix(tasks: &[i32]) -> Vec<Vec<bool>> {
 /// Processes that share a memory, a descriptor table, a directory and handlers in several ways.
 pub fn processes(meeting: &Meeting) {
     const ALL: i32 = libc::CLONE_VM | libc::CLONE_FILES | libc::CLONE_FS | libc::CLONE_SIGHAND;
-    let kind = libc::MAP_SHARED | libc::MAP_ANONYMOUS;
-    let page = map(0, 1, libc::PROT_READ | libc::PROT_WRITE, kind, -1).cast::<Slot>();
+    let page = map(0, 1, RW, SHARED, -1).cast::<Slot>();
     // For each process: the resources that it shares with the root, and the process that it makes, a child or a
     // sibling.
     let plan: [(i32, Option<(usize, i32)>); 8] = [
@@ -94,34 +92,28 @@ pub fn processes(meeting: &Meeting) {
     for (n, slot) in slots.iter().enumerate().filter(|&(n, _)| plan[n].0 >= 0) {
         ok("clone", make(slot, plan[n].0));
     }
-    while slots.iter().any(|slot| slot.pid.load(SeqCst) == 0) {
-        std::thread::sleep(std::time::Duration::from_millis(2));
-    }
+    wait_until("a process has not begun", || slots.iter().all(|slot| slot.pid.load(SeqCst) != 0));
     let mut tasks: Vec<i32> = slots.iter().map(|slot| slot.pid.load(SeqCst)).collect();
     tasks.push(std::process::id() as i32);
     let before = matrix(&tasks);
-    let beats: Vec<u64> = slots.iter().map(|slot| slot.beats.load(SeqCst)).collect();
     meeting.pause();
     for (kind, (now, then)) in KINDS.iter().zip(matrix(&tasks).iter().zip(&before)) {
         same(kind.0, now, then);
     }
     WORD.store(2, SeqCst);
-    std::thread::sleep(std::time::Duration::from_millis(200));
+    for (n, slot) in slots.iter().enumerate() {
+        let beats = slot.beats.load(SeqCst);
+        wait_until(&format!("{n} does not go on"), || slot.beats.load(SeqCst) > beats + 20);
+    }
     let words: Vec<u64> = slots.iter().map(|slot| slot.word.load(SeqCst)).collect();
     same("what each reads", words, vec![2, 2, 1, 1, 1, 1, 1, 1]);
-    for (n, slot) in slots.iter().enumerate() {
-        same(&format!("whether {n} goes on"), slot.beats.load(SeqCst) > beats[n] + 20, true);
-    }
     // Grandchildren come first: their parents are killed too.
     for n in [6, 7, 0, 1, 2, 3, 4, 5] {
         let pid = slots[n].pid.load(SeqCst);
-        // SAFETY: no pointers but to a status that outlives the call.
-        unsafe {
-            libc::kill(pid, libc::SIGKILL);
-            let mut status = 0;
-            if n < 6 {
-                same("waitpid", libc::waitpid(pid, &raw mut status, 0), pid);
-            }
+        // SAFETY: no pointers.
+        unsafe { libc::kill(pid, libc::SIGKILL) };
+        if n < 6 {
+            end_of(pid);
         }
     }
 }
@@ -129,9 +121,7 @@ pub fn processes(meeting: &Meeting) {
 /// Directory and umask of this thread. They are read from `/proc`: umask(2) would change the umask, and others that
 /// share it would see that.
 fn here() -> (std::path::PathBuf, u32) {
-    let status = std::fs::read_to_string("/proc/thread-self/status").expect("status");
-    let umask = status.lines().find_map(|line| line.strip_prefix("Umask:")).expect("a umask");
-    let umask = u32::from_str_radix(umask.trim(), 8).expect("octal");
+    let umask = u32::from_str_radix(&status("Umask"), 8).expect("octal");
     (std::env::current_dir().expect("a directory"), umask)
 }
 
@@ -222,12 +212,9 @@ pub fn leaderless(meeting: &Meeting) {
         same("threads", threads(), count);
         LEADER_GONE.store(false, SeqCst);
         other.join().expect("ends");
-        let mut status = 0;
-        // SAFETY: no pointers but to a status that outlives the call.
-        unsafe {
-            libc::kill(child, libc::SIGKILL);
-            same("waitpid", libc::waitpid(child, &raw mut status, 0), child);
-        }
+        // SAFETY: no pointers.
+        unsafe { libc::kill(child, libc::SIGKILL) };
+        end_of(child);
         if super::FAILURES.load(SeqCst) > 0 {
             std::process::exit(1);
         }

@@ -1,6 +1,6 @@
 //! Masks, actions, pending signals and their order, and a handler on an alternate stack.
 
-use crate::calls::{fill, is_filled, ok};
+use crate::calls::{block, fill, is_filled, ok, set_of};
 use crate::{Meeting, fail, same};
 use std::mem::zeroed;
 use std::ptr::null_mut;
@@ -12,31 +12,13 @@ extern "C" fn count(_signal: i32) {
     SEEN.fetch_add(1, Ordering::SeqCst);
 }
 
-fn set(signals: &[i32]) -> libc::sigset_t {
-    // SAFETY: a sigset_t is plain data, made valid by sigemptyset.
-    unsafe {
-        let mut set = zeroed();
-        libc::sigemptyset(&raw mut set);
-        for &signal in signals {
-            libc::sigaddset(&raw mut set, signal);
-        }
-        set
-    }
-}
-
-fn block(signals: &[i32]) {
-    let set = set(signals);
-    // SAFETY: `set` outlives the call.
-    ok("pthread_sigmask", unsafe { libc::pthread_sigmask(libc::SIG_BLOCK, &raw const set, null_mut()) });
-}
-
 fn handle(signal: i32, flags: i32) {
     // SAFETY: the handler only adds to an atomic.
     unsafe {
         let mut action: libc::sigaction = zeroed();
         action.sa_sigaction = count as *const () as usize;
         action.sa_flags = flags;
-        action.sa_mask = set(&[libc::SIGHUP]);
+        action.sa_mask = set_of(&[libc::SIGHUP]);
         ok("sigaction", libc::sigaction(signal, &raw const action, null_mut()));
     }
 }
@@ -62,7 +44,7 @@ fn queue(signal: i32, value: usize) {
 
 /// Takes a pending signal: number, code, value, sender.
 fn take(signals: &[i32]) -> Option<(i32, i32, usize, i32)> {
-    let set = set(signals);
+    let set = set_of(signals);
     let none = libc::timespec { tv_sec: 0, tv_nsec: 0 };
     // SAFETY: all outlive the call; the fields read are those of queued signals.
     unsafe {
@@ -103,7 +85,7 @@ pub fn run(meeting: &Meeting) {
     same("nothing more", take(&[first, second]), None);
     same("SIGTERM", take(&[libc::SIGTERM]).map(|got| (got.0, got.1, got.3)), Some((15, libc::SI_USER, pid)));
     same("no handler has run", SEEN.load(Ordering::SeqCst), 0);
-    let open = set(&[libc::SIGUSR2]);
+    let open = set_of(&[libc::SIGUSR2]);
     // SAFETY: `open` outlives the call.
     unsafe { libc::pthread_sigmask(libc::SIG_UNBLOCK, &raw const open, null_mut()) };
     same("one handler has run", SEEN.load(Ordering::SeqCst), 1);

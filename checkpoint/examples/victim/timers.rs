@@ -1,14 +1,13 @@
 //! Interval timers and POSIX timers: whether they fire, when, how often, and with which value.
 
-use crate::calls::{now, ok};
+use crate::calls::{block, millis, now, ok};
 use crate::{Meeting, fail, same};
 use std::mem::zeroed;
 use std::ptr::null_mut;
 use std::time::Duration;
 
 fn spec(value_ms: i64, interval_ms: i64) -> libc::itimerspec {
-    let time = |ms: i64| libc::timespec { tv_sec: ms / 1000, tv_nsec: ms % 1000 * 1_000_000 };
-    libc::itimerspec { it_interval: time(interval_ms), it_value: time(value_ms) }
+    libc::itimerspec { it_interval: millis(interval_ms), it_value: millis(value_ms) }
 }
 
 fn create(clock: i32, notify: i32, signal: i32, value: usize) -> libc::timer_t {
@@ -52,16 +51,7 @@ fn await_signal(set: &libc::sigset_t, limit: Duration) -> Option<(i32, usize)> {
 
 pub fn run(meeting: &Meeting) {
     let rt = libc::SIGRTMIN();
-    // SAFETY: plain data, then filled; nothing handles these signals.
-    let set = unsafe {
-        let mut set: libc::sigset_t = zeroed();
-        libc::sigemptyset(&raw mut set);
-        for signal in [libc::SIGALRM, libc::SIGVTALRM, libc::SIGPROF, rt + 1, rt + 2, rt + 3] {
-            libc::sigaddset(&raw mut set, signal);
-        }
-        libc::pthread_sigmask(libc::SIG_BLOCK, &raw const set, null_mut());
-        set
-    };
+    let set = block(&[libc::SIGALRM, libc::SIGVTALRM, libc::SIGPROF, rt + 1, rt + 2, rt + 3]);
     let early = create(libc::CLOCK_MONOTONIC, libc::SIGEV_SIGNAL, rt + 1, 1);
     let once = create(libc::CLOCK_MONOTONIC, libc::SIGEV_SIGNAL, rt + 1, 0x7777_1234_5678);
     let often = create(libc::CLOCK_REALTIME, libc::SIGEV_THREAD_ID, rt + 2, 22);
@@ -70,6 +60,7 @@ pub fn run(meeting: &Meeting) {
     // The deletion leaves a gap in the numbers.
     // SAFETY: made above.
     ok("timer_delete", unsafe { libc::timer_delete(early) });
+    let begun = now();
     arm(once, spec(4_000, 0));
     arm(often, spec(3_000, 200));
     arm(idle, spec(1_000_000, 0));
@@ -80,7 +71,6 @@ pub fn run(meeting: &Meeting) {
     };
     // SAFETY: `real` outlives the call.
     ok("setitimer", unsafe { libc::setitimer(libc::ITIMER_REAL, &raw const real, null_mut()) });
-    let begun = now();
     meeting.pause();
     // Frozen time does not count for a timer that was saved with its remainder.
     let (seconds, interval) = left(often);

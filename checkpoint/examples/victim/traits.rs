@@ -1,22 +1,15 @@
 //! Settings that no file of `/proc` tells: those of the process, and those of a thread that has others.
 
-use crate::calls::{PAGE, map, ok};
+use crate::calls::{PAGE, PRIVATE, RW, flags_of, map, ok, prctl};
 use crate::{Meeting, same};
 use std::sync::mpsc::channel;
 
-const RW: i32 = libc::PROT_READ | libc::PROT_WRITE;
-const PRIVATE: i32 = libc::MAP_PRIVATE | libc::MAP_ANONYMOUS;
 /// Constants of linux/prctl.h.
 const PR_SET_IO_FLUSHER: i32 = 57;
 const PR_SET_MDWE: i32 = 65;
 const PR_SET_MEMORY_MERGE: i32 = 67;
 const MPOL_BIND: usize = 2;
 const MPOL_INTERLEAVE: usize = 3;
-
-fn prctl(option: i32, value: u64, more: u64) -> i32 {
-    // SAFETY: none of the options used takes a pointer.
-    unsafe { libc::prctl(option, value, more, 0, 0) }
-}
 
 fn arch_prctl(option: u64, value: u64) -> i64 {
     // SAFETY: none of the options used takes a pointer.
@@ -51,10 +44,7 @@ fn of_thread() -> Vec<String> {
 }
 
 fn locked(at: *const u8) -> String {
-    let text = std::fs::read_to_string("/proc/self/smaps").expect("smaps");
-    let start = format!("{:x}-", at as usize);
-    let mut lines = text.lines().skip_while(|line| !line.starts_with(&start));
-    let flags = lines.find_map(|line| line.strip_prefix("VmFlags:")).unwrap_or_default();
+    let flags = flags_of(at);
     ["lo", "lf"].into_iter().filter(|flag| flags.split(' ').any(|word| word == *flag)).collect()
 }
 

@@ -1,23 +1,12 @@
 //! Waits until a time and for locks that the freeze interrupts.
 
-use crate::calls::now;
-use crate::restart::{UP, WAIT, errno, pause_while_all_wait, time, waits, watch_gaps};
-use crate::{Meeting, fail, same};
+use crate::calls::{millis, now, time_on};
+use crate::restart::{UP, WAIT, end_on, errno, pause_while_all_wait, waits, watch_gaps};
+use crate::{Meeting, fail, join, same, wait_until};
 use std::mem::zeroed;
 use std::ptr::{null, null_mut};
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::thread::JoinHandle;
-
-/// The time on a clock at which a wait that begins at this moment is to end.
-fn end_on(clock: i32) -> libc::timespec {
-    let mut end = time(0);
-    // SAFETY: the time outlives the call.
-    unsafe { libc::clock_gettime(clock, &raw mut end) };
-    let ns = end.tv_nsec + WAIT % 1000 * 1_000_000;
-    end.tv_sec += WAIT / 1000 + ns / 1_000_000_000;
-    end.tv_nsec = ns % 1_000_000_000;
-    end
-}
 
 /// Like [`waits`], for a clock that goes on while nothing runs: the wait must not end early.
 fn waits_by_day(
@@ -32,9 +21,7 @@ fn waits_by_day(
         let got = call();
         let errno = if got < 0 { errno() } else { 0 };
         same(name, (got, errno), wanted);
-        let mut time = time(0);
-        // SAFETY: the time outlives the call.
-        unsafe { libc::clock_gettime(clock, &raw mut time) };
+        let time = time_on(clock);
         if (time.tv_sec, time.tv_nsec) < (end.tv_sec, end.tv_nsec) {
             fail(&format!("{name} has ended early"));
         }
@@ -56,7 +43,7 @@ fn deadlines() -> Vec<JoinHandle<()>> {
         waits_by_day(libc::CLOCK_TAI, "sleep until an atomic time", (0, 0), sleep(libc::CLOCK_TAI)),
         waits("clock_nanosleep by day", (0, 0), || {
             // SAFETY: as above.
-            unsafe { libc::clock_nanosleep(libc::CLOCK_REALTIME, 0, &time(WAIT), null_mut()) }.into()
+            unsafe { libc::clock_nanosleep(libc::CLOCK_REALTIME, 0, &millis(WAIT), null_mut()) }.into()
         }),
         waits_by_day(libc::CLOCK_REALTIME, "futex until a time of day", (-1, libc::ETIMEDOUT), || {
             let word = AtomicU32::new(5);
@@ -158,11 +145,7 @@ pub fn run(meeting: &Meeting) {
     pause_while_all_wait(threads.len(), meeting);
     // The waiting threads get their locks at this point.
     drop(held);
-    for thread in threads {
-        if thread.join().is_err() {
-            fail("a thread has panicked");
-        }
-    }
+    threads.into_iter().for_each(join);
 }
 
 /// Sleeps until the process has used a given CPU time. The time that it had used before the dump counts.
@@ -172,20 +155,19 @@ pub fn on_cpu_time(meeting: &Meeting) {
     const WHOLE: i64 = 1_500;
     let burn = |ms: i64| {
         let used = || {
-            let mut used = time(0);
-            // SAFETY: the time outlives the call.
-            unsafe { libc::clock_gettime(libc::CLOCK_PROCESS_CPUTIME_ID, &raw mut used) };
+            let used = time_on(libc::CLOCK_PROCESS_CPUTIME_ID);
             used.tv_sec * 1000 + used.tv_nsec / 1_000_000
         };
         let end = used() + ms;
         while used() < end {}
     };
     let sleeper = std::thread::spawn(|| {
-        let mut left = time(0);
+        let mut left = millis(0);
         UP.fetch_add(1, Ordering::SeqCst);
         // SAFETY: both times outlive the call.
-        let got =
-            unsafe { libc::clock_nanosleep(libc::CLOCK_PROCESS_CPUTIME_ID, 0, &time(WHOLE), &raw mut left) };
+        let got = unsafe {
+            libc::clock_nanosleep(libc::CLOCK_PROCESS_CPUTIME_ID, 0, &millis(WHOLE), &raw mut left)
+        };
         same("clock_nanosleep on CPU time", got, 0);
         AWAKE.store(true, Ordering::SeqCst);
     });
@@ -198,12 +180,6 @@ pub fn on_cpu_time(meeting: &Meeting) {
     same("awake before its time", AWAKE.load(Ordering::SeqCst), false);
     // The restorer may have used some CPU time too.
     burn(700);
-    let deadline = now() + 20.0;
-    while !AWAKE.load(Ordering::SeqCst) && now() < deadline {
-        std::thread::sleep(std::time::Duration::from_millis(10));
-    }
-    same("awake in time", AWAKE.load(Ordering::SeqCst), true);
-    if AWAKE.load(Ordering::SeqCst) && sleeper.join().is_err() {
-        fail("a thread has panicked");
-    }
+    wait_until("the sleep has not ended", || AWAKE.load(Ordering::SeqCst));
+    join(sleeper);
 }

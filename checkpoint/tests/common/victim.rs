@@ -69,19 +69,6 @@ impl Victim {
         line.expect("the line").trim().to_string()
     }
 
-    /// Numbers and targets of the program's descriptors.
-    pub fn descriptors(&self) -> Vec<String> {
-        let dir = fs::read_dir(format!("/proc/{}/fd", self.pid())).expect("fd");
-        let mut all: Vec<String> = dir
-            .map(|entry| {
-                let path = entry.expect("an entry").path();
-                format!("{} {}", path.display(), fs::read_link(&path).expect("a link").display())
-            })
-            .collect();
-        all.sort();
-        all
-    }
-
     pub fn wait_for_state(&self, state: char) {
         await_state(self.pid(), state);
     }

@@ -121,7 +121,7 @@ pub fn seeds() -> Seeds {
     let mut folders = Vec::new();
     let mut images = small(&mut folders);
     let root = nix::unistd::geteuid().is_root();
-    let huge_pages = if root { Pool::reserve("images with huge pages", 2048, HUGE_PAGES) } else { None };
+    let huge_pages = if root { Pool::reserve(2048, HUGE_PAGES) } else { None };
     if root {
         let case = Case::new();
         let python = start(&case, Command::new(victim()).args(["exec", "/usr/bin/python3", "-c", SOCKETS]));

@@ -2,7 +2,7 @@
 
 use super::harness::Case;
 use super::model::Model;
-use super::victims::{can_track, let_go, start};
+use super::victims::can_track;
 use checkpoint::image::stream::{Compress, Options, StreamError};
 use checkpoint::live::convergence::{Costs, Measured, Rule, Verdict};
 use checkpoint::live::source::Source;
@@ -13,7 +13,7 @@ use std::time::Duration;
 
 #[test]
 fn rounds_until_they_are_short_then_the_freeze() {
-    if !can_track("rounds_until_they_are_short_then_the_freeze") {
+    if !can_track() {
         return;
     }
     for compress in [Compress::Off, Compress::Auto, Compress::Level(1)] {
@@ -25,7 +25,7 @@ fn rounds_until_they_are_short_then_the_freeze() {
 
 fn send(case: &str, options: Options) {
     let place = Case::new();
-    let mut victim = start(&place, case);
+    let victim = place.start_victim(case);
     let (from, to) = std::io::pipe().expect("a pipe");
     let pid = victim.pid();
     // The target reads while the source sends.
@@ -66,6 +66,5 @@ fn send(case: &str, options: Options) {
     assert!(wrong.is_empty(), "{case}: {} pages are wrong: {:?}", wrong.len(), &wrong[..wrong.len().min(9)]);
     source.stop();
     super::traces::assert_none(pid);
-    let_go(&place);
-    assert!(victim.end().success(), "{}", place.output());
+    place.passes(victim, case);
 }

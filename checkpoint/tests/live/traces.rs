@@ -3,7 +3,7 @@
 
 use super::harness::{Case, Running, victim};
 use super::model::Model;
-use super::victims::{can_track, let_go, start};
+use super::victims::can_track;
 use crate::common::wait::{await_state, comes_true};
 use checkpoint::live::Tracker;
 use linux::userfaultfd;
@@ -64,7 +64,7 @@ fn visible(pid: i32) -> (String, String, usize) {
 
 #[test]
 fn a_waiting_process_is_as_it_was() {
-    if !can_track("a_waiting_process_is_as_it_was") {
+    if !can_track() {
         return;
     }
     const SLEEP: Duration = Duration::from_secs(6);
@@ -118,11 +118,11 @@ fn track_for_ever() {
 
 #[test]
 fn a_killed_tracker_leaves_nothing() {
-    if !can_track("a_killed_tracker_leaves_nothing") {
+    if !can_track() {
         return;
     }
     let place = Case::new();
-    let mut writer = start(&place, "busy-writer");
+    let writer = place.start_victim("busy-writer");
     for _ in 0..10 {
         let _ = fs::remove_file(place.path("tracked"));
         let mut command = Command::new(std::env::current_exe().expect("this program"));
@@ -134,18 +134,17 @@ fn a_killed_tracker_leaves_nothing() {
         drop(tracker);
         assert_none(writer.pid());
     }
-    let_go(&place);
-    assert!(writer.end().success(), "{}", place.output());
+    place.finish(writer);
 }
 
 /// A child that is born while the descriptor is in its parent inherits the descriptor, and must not keep it.
 #[test]
 fn children_of_other_threads_keep_nothing() {
-    if !can_track("children_of_other_threads_keep_nothing") {
+    if !can_track() {
         return;
     }
     let place = Case::new();
-    let mut forker = start(&place, "busy-forking");
+    let forker = place.start_victim("busy-forking");
     for _ in 0..8 {
         let begun = Instant::now();
         let mut tracker = Tracker::start(forker.pid()).expect("tracks");
@@ -157,14 +156,13 @@ fn children_of_other_threads_keep_nothing() {
         drop(tracker);
         assert_none(forker.pid());
     }
-    let_go(&place);
-    assert!(forker.end().success(), "{}", place.output());
+    place.finish(forker);
 }
 
 /// Tracking needs no privilege of the process' own.
 #[test]
 fn an_unprivileged_process() {
-    if !can_track("an_unprivileged_process") {
+    if !can_track() {
         return;
     }
     let place = Case::new();
@@ -180,14 +178,14 @@ fn an_unprivileged_process() {
     }
     tracker.stop();
     assert_none(reader.pid());
-    let_go(&place);
+    place.go();
     assert!(reader.end().success());
 }
 
 #[test]
 fn no_room_for_a_descriptor_is_an_error() {
     // No descriptor is needed if the kernel marks pages by itself.
-    if !can_track("no_room_for_a_descriptor_is_an_error") || !userfaultfd::can_track() {
+    if !can_track() || !userfaultfd::can_track() {
         return;
     }
     let sleep = Running(Command::new("sleep").arg("60").spawn().expect("starts"));
@@ -212,7 +210,7 @@ fn no_room_for_a_descriptor_is_an_error() {
 
 #[test]
 fn a_stopped_process_stays_stopped() {
-    if !can_track("a_stopped_process_stays_stopped") {
+    if !can_track() {
         return;
     }
     let sleep = Running(Command::new("sleep").arg("60").spawn().expect("starts"));

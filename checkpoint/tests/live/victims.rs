@@ -1,6 +1,6 @@
 //! One test for each kind of change: many rounds at random moments, and every byte compared, again and again.
 
-use super::harness::{Case, Running, is_root, skip, victim};
+use super::harness::{Case, is_root, skip_this};
 use super::huge_pool::Pool;
 use super::model::Model;
 use checkpoint::live::{self, DeferredPages, LiveError, Round, Tracker};
@@ -34,12 +34,12 @@ impl Random {
 }
 
 /// Whether written pages can be tracked here.
-pub fn can_track(test: &str) -> bool {
-    let can = is_root(test);
+pub fn can_track() -> bool {
+    let can = is_root();
     // Every program that moves processes makes this call first.
     vm_flags::prepare();
     if can && !live::can_track() {
-        skip(test, "this kernel cannot track written pages");
+        skip_this("this kernel cannot track written pages");
         return false;
     }
     can
@@ -58,30 +58,16 @@ impl Seen {
     }
 }
 
-/// Starts a case of the victim program, and waits until it is ready.
-pub fn start(place: &Case, case: &str) -> Running {
-    let program = victim().to_str().expect("a path in UTF-8");
-    let running = place.start(program, &[case, place.dir.path().to_str().expect("a path in UTF-8")]);
-    place.await_file("ready");
-    running
-}
-
-pub fn let_go(place: &Case) {
-    std::fs::write(place.path("go"), b"").expect("lets it go");
-}
-
 /// Follows a victim, and lets it check itself at the end.
 fn follow(case: &str) -> Option<Seen> {
-    if !can_track(case) {
+    if !can_track() {
         return None;
     }
     let place = Case::new();
-    let mut victim = start(&place, case);
+    let victim = place.start_victim(case);
     let followed = std::panic::catch_unwind(|| follow_process(case, victim.pid()));
     let seen = followed.unwrap_or_else(|_| panic!("it said {}", place.output()));
-    let_go(&place);
-    let status = victim.end();
-    assert!(status.success(), "{case} found something wrong: {status}\n{}", place.output());
+    place.passes(victim, case);
     Some(seen)
 }
 
@@ -107,11 +93,11 @@ fn follow_process(case: &str, pid: i32) -> Seen {
 
 /// Follows a victim through several moves, in each of which a part of its memory comes late.
 fn leave_behind(case: &str) {
-    if !can_track(case) {
+    if !can_track() {
         return;
     }
     let place = Case::new();
-    let mut victim = start(&place, case);
+    let victim = place.start_victim(case);
     let mut random = Random::seeded(case);
     let mut late = 0;
     for n in 0..rounds() / 2 {
@@ -139,9 +125,7 @@ fn leave_behind(case: &str) {
         tracker.stop();
     }
     assert!(late > 0, "nothing came late");
-    let_go(&place);
-    let status = victim.end();
-    assert!(status.success(), "{case} found something wrong: {status}\n{}", place.output());
+    place.passes(victim, case);
 }
 
 macro_rules! leaves_behind {
@@ -207,10 +191,10 @@ fn what_a_device_writes_where_only_proc_tells() {
 #[test]
 fn explicit_huge_pages() {
     if !linux::userfaultfd::can_track() {
-        return skip("explicit_huge_pages", "before Linux 6.7 they are copied in the freeze");
+        return skip_this("before Linux 6.7 they are copied in the freeze");
     }
-    if can_track("explicit_huge_pages")
-        && let Some(_pool) = Pool::reserve("explicit_huge_pages", 2048, 6)
+    if can_track()
+        && let Some(_pool) = Pool::reserve(2048, 6)
     {
         follow("busy-hugetlb");
     }
@@ -232,11 +216,11 @@ fn shared_memory_is_named() {
 
 #[test]
 fn its_end_is_told() {
-    if !can_track("its_end_is_told") {
+    if !can_track() {
         return;
     }
     let place = Case::new();
-    let victim: Running = start(&place, "busy-writer");
+    let victim = place.start_victim("busy-writer");
     let mut tracker = Tracker::start(victim.pid()).expect("tracks");
     Model::default().round(&mut tracker).expect("a round");
     let pid = victim.pid();

@@ -53,8 +53,8 @@ fn await_more(case: &Case, known: usize) -> Vec<([u64; 4], f64)> {
 }
 
 /// Saves a process and restores it after a while, once for each machine, whose clocks may differ.
-fn go_on(name: &str, machines: &[Offsets]) {
-    if !can_run(name) {
+fn go_on(machines: &[Offsets]) {
+    if !can_run() {
         return;
     }
     let case = Case::new();
@@ -91,14 +91,12 @@ fn go_on(name: &str, machines: &[Offsets]) {
         assert!(uptime_then >= uptime && uptime_then <= first[1] as f64 / 1e9 + 1.0);
         case.await_restored(pid);
     }
-    case.go();
-    let status = running.end();
-    assert!(status.success() && case.output().contains("PASS clocks"), "{status}: {}", case.output());
+    case.passes(running, "clocks");
 }
 
 #[test]
 fn clocks_go_on() {
-    go_on("clocks_go_on", &[Offsets::default(); 3]);
+    go_on(&[Offsets::default(); 3]);
 }
 
 #[test]
@@ -107,15 +105,14 @@ fn clocks_go_on_after_a_reboot() {
     // A machine that is behind has just been started.
     let uptime = time_namespace::clocks_ns().0 as i64;
     let behind = Offsets { monotonic_ns: SECOND - uptime, boottime_ns: 2 * SECOND - uptime };
-    go_on("clocks_go_on_after_a_reboot", &[behind, ahead, Offsets::default()]);
+    go_on(&[behind, ahead, Offsets::default()]);
 }
 
 /// A restore without the right to make a time namespace: a jump of the clocks is reported, and a restore is refused if
 /// they would go back.
 #[test]
 fn clocks_that_cannot_go_on() {
-    let name = "clocks_that_cannot_go_on";
-    if !can_run(name) || !installed(name, "setpriv") {
+    if !can_run() || !installed("setpriv") {
         return;
     }
     // No clock can be set back to before the machine's start.
@@ -172,8 +169,7 @@ print("PASS" if os.wait()[1] == 0 else "a child has worked", flush=True)
 
 #[test]
 fn clocks_of_cpu_time_go_on() {
-    let name = "clocks_of_cpu_time_go_on";
-    if !can_run(name) || !installed(name, "python3") {
+    if !can_run() || !installed("python3") {
         return;
     }
     let case = Case::new();
@@ -181,14 +177,11 @@ fn clocks_of_cpu_time_go_on() {
     case.await_ready(running.pid());
     let pid = running.pid();
     case.dump(&mut running);
-    let mut running = case.restore();
+    let running = case.restore();
     case.await_restored(pid);
     // The process reads its clocks for a while in its restored state. Any other time would do.
     std::thread::sleep(Duration::from_millis(300));
-    case.go();
-    let status = running.end();
-    assert!(status.success(), "{status}: {}", case.output());
-    assert_eq!(case.output().trim(), "PASS");
+    assert_eq!(case.finish(running).trim(), "PASS");
 }
 
 /// A program with a timer whose id is large: ids of POSIX timers grow for as long as a process lives.

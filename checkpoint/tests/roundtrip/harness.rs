@@ -1,7 +1,7 @@
 //! Starts, saves, restores and waits, with deadlines, and leaves nothing behind.
 
 use crate::common::own_pids;
-use crate::common::wait::{await_state, comes_true, until};
+use crate::common::wait::{await_state, comes_true, exists, until};
 use checkpoint::image::ProcessImage;
 use checkpoint::image::objects::ObjectImage;
 use checkpoint::image::stream::{Compress, Item, Options, StreamReader, StreamWriter};
@@ -9,7 +9,7 @@ use nix::mount::{MsFlags, mount};
 use nix::sched::{CloneFlags, unshare};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
-pub use skips::skip;
+pub use skips::skip_this;
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Output, Stdio};
@@ -22,24 +22,24 @@ pub const PROGRAMS: &str = "/usr/bin:/bin";
 const VICTIM: &str = "CHECKPOINT_TEST_VICTIM";
 
 /// Whether the test is to go on. `false`: it lacks root, or has passed in a PID namespace of its own ([`own_pids`]).
-pub fn can_run(test: &str) -> bool {
-    is_root(test) && own_pids::enter(|command| _ = command.env(VICTIM, victim()))
+pub fn can_run() -> bool {
+    is_root() && own_pids::enter(|command| _ = command.env(VICTIM, victim()))
 }
 
 /// Whether the test has root. Records a test that has not.
-pub fn is_root(test: &str) -> bool {
+pub fn is_root() -> bool {
     let root = nix::unistd::geteuid().is_root();
     if !root {
-        skip(test, "needs root (PIDs of one's choice, ptrace)");
+        skip_this("needs root (PIDs of one's choice, ptrace)");
     }
     root
 }
 
 /// Whether a program is installed. Records the test as skipped if it is not.
-pub fn installed(test: &str, program: &str) -> bool {
+pub fn installed(program: &str) -> bool {
     let found = PROGRAMS.split(':').any(|dir| Path::new(dir).join(program).exists());
     if !found {
-        skip(test, &format!("{program} is not installed"));
+        skip_this(&format!("{program} is not installed"));
     }
     found
 }
@@ -223,10 +223,7 @@ impl Case {
 
     /// Runs `migckpt dump` to `img`, with further arguments. Returns its exit status and its errors.
     pub fn try_save(&self, pid: impl ToString, more: &[&str]) -> (Option<i32>, String) {
-        let mut dump = migckpt();
-        dump.args(["dump", &pid.to_string(), "--to"]).arg(self.path("img")).args(more);
-        let output = dump.stdin(Stdio::null()).output().expect("runs");
-        (output.status.code(), String::from_utf8_lossy(&output.stderr).into_owned())
+        outcome(migckpt().args(["dump", &pid.to_string(), "--to"]).arg(self.path("img")).args(more))
     }
 
     /// Like [`Case::try_save`], which must succeed.
@@ -255,6 +252,45 @@ impl Case {
         command.arg("restore").arg(self.path("img")).stdin(Stdio::null());
         let errors = File::create(self.path("errors")).expect("a file");
         Running(command.stdout(Stdio::null()).stderr(errors).spawn().expect("runs"))
+    }
+
+    /// Runs `migckpt restore` of `img` to its end, with further arguments. Returns its exit status and its errors.
+    pub fn try_restore(&self, more: &[&str]) -> (Option<i32>, String) {
+        outcome(migckpt().arg("restore").arg(self.path("img")).args(more))
+    }
+
+    /// Like [`Case::try_restore`], which must end with this status. Returns its errors.
+    #[track_caller]
+    pub fn restore_ends_with(&self, status: i32, more: &[&str]) -> String {
+        let (code, said) = self.try_restore(more);
+        assert_eq!(code, Some(status), "restore: {said}");
+        said
+    }
+
+    /// Tries to restore an image of process `pid`, which must fail with a reason and leave no process. Returns the errors.
+    #[track_caller]
+    pub fn rejects(&self, image: &str, pid: i32, what: &str) -> String {
+        let (code, said) = outcome(migckpt().args(["restore", "--dry-run"]).arg(self.path(image)));
+        assert!(matches!(code, Some(1 | 4)), "{what}: {code:?}: {said}");
+        assert!(said.contains("why:") && !said.contains("panicked"), "{what}: {said}");
+        assert!(!exists(pid), "{what}: a process is left: {said}");
+        said
+    }
+
+    /// Lets a program go on, which must end well. Returns its output.
+    #[track_caller]
+    pub fn finish(&self, mut running: Running) -> String {
+        self.go();
+        let status = running.end();
+        assert!(status.success(), "{status}: {}", self.output());
+        self.output()
+    }
+
+    /// Lets a case of the [`victim`] check itself.
+    #[track_caller]
+    pub fn passes(&self, running: Running, name: &str) {
+        let output = self.finish(running);
+        assert!(output.contains(&format!("PASS {name}")), "{output}");
     }
 
     /// Waits until a process that is being restored has been let go.
@@ -336,6 +372,12 @@ impl Case {
         };
         until("the file to be closed", || !has_it(pid) && !descendants(pid).into_iter().any(has_it));
     }
+}
+
+/// Runs a command to its end. Returns its exit status and its errors.
+fn outcome(command: &mut Command) -> (Option<i32>, String) {
+    let output = command.stdin(Stdio::null()).output().expect("runs");
+    (output.status.code(), String::from_utf8_lossy(&output.stderr).into_owned())
 }
 
 /// Runs `migckpt` to its end.

@@ -16,7 +16,7 @@ const PROGRAM: &str = r#"
 a, b = socket.socketpair(); c, d = socket.socketpair(AF_UNIX, SOCK_DGRAM); spare = os.open("/dev/null", os.O_RDONLY)
 rights(a, b"with a file", [spare]); os.close(spare); c.send(b"datagram")
 listening = socket.socket(AF_UNIX); listening.bind("name"); listening.listen(3)
-abstract = socket.socket(AF_UNIX, SOCK_DGRAM); abstract.bind("\0lies-%d" % int.from_bytes(os.urandom(4), "big"))
+abstract = socket.socket(AF_UNIX, SOCK_DGRAM); abstract.bind("\0lies-" + os.getcwd())
 tcp = socket.socket(); tcp.bind(("127.0.0.1", 0)); tcp.listen(4)
 near = socket.create_connection(tcp.getsockname()); far, _ = tcp.accept(); near.send(b"over tcp")
 waiting = socket.create_connection(tcp.getsockname())
@@ -297,8 +297,7 @@ fn of_processes() -> Vec<(&'static str, Lie)> {
 
 #[test]
 fn images_that_lie() {
-    let test = "images_that_lie";
-    if !can_run(test) || !installed(test, "python3") {
+    if !can_run() || !installed("python3") {
         return;
     }
     own_terminals();
@@ -314,6 +313,7 @@ fn images_that_lie() {
     let taken = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).expect("a port");
     let others_port = taken.local_addr().expect("an address").port();
     let _taken = (taken, UdpSocket::bind((Ipv4Addr::LOCALHOST, others_port)).expect("it is free"));
+    let hidden = format!("@lies-{}", case.dir.path().display());
     let lying = case.path("lie");
     fs::create_dir(&lying).expect("made");
     for (what, lie) in of_sockets(others_port).into_iter().chain(of_processes()) {
@@ -326,7 +326,7 @@ fn images_that_lie() {
         assert!(!exists(pid), "{what}: a process is left: {said}");
         assert!(!case.path("name").exists(), "{what}: a name is left: {said}");
         let names = fs::read_to_string("/proc/net/unix").expect("the list");
-        assert!(!names.contains(&format!("@lies-{pid}")), "{what}: a name is left: {said}");
+        assert!(!names.contains(&hidden), "{what}: a name is left: {said}");
         let free = (
             TcpListener::bind((Ipv4Addr::LOCALHOST, ports[0])),
             UdpSocket::bind((Ipv4Addr::LOCALHOST, ports[1])),
@@ -334,8 +334,5 @@ fn images_that_lie() {
         assert!(free.0.is_ok() && free.1.is_ok(), "{what}: an address is left: {free:?}: {said}");
     }
     // The unchanged image still can be restored.
-    let mut restored = case.restore();
-    case.go();
-    assert!(restored.end().success(), "{}", case.output());
-    assert_eq!(case.output(), "as it was\n");
+    assert_eq!(case.finish(case.restore()), "as it was\n");
 }

@@ -1,7 +1,7 @@
 //! Huge pages for a test, of which the machine has none by itself. They are reserved for the test, and given back even
 //! if it is killed.
 
-use super::harness::skip;
+use super::harness::skip_this;
 use crate::common::wait::comes_true;
 use nix::fcntl::{FcntlArg, fcntl};
 use std::fs::{self, File};
@@ -20,11 +20,11 @@ pub struct Pool {
 
 impl Pool {
     /// Reserves `pages` free pages, and no more. `None`: the machine does not have them, which is recorded.
-    pub fn reserve(test: &str, kilobytes: u64, pages: u64) -> Option<Pool> {
+    pub fn reserve(kilobytes: u64, pages: u64) -> Option<Pool> {
         let directory = format!("/sys/kernel/mm/hugepages/hugepages-{kilobytes}kB");
         let Ok(file) = File::options().read(true).write(true).open(format!("{directory}/nr_hugepages"))
         else {
-            skip(test, &format!("this kernel has no huge pages of {kilobytes} kB"));
+            skip_this(&format!("this kernel has no huge pages of {kilobytes} kB"));
             return None;
         };
         // The lock belongs to the open file description. The other program shares this, so the lock is free when both
@@ -40,7 +40,7 @@ impl Pool {
         let pool = Pool { directory, keeper };
         pool.set_free(pages);
         if pool.free() != pages {
-            skip(test, &format!("{pages} huge pages of {kilobytes} kB cannot be had"));
+            skip_this(&format!("{pages} huge pages of {kilobytes} kB cannot be had"));
             return None;
         }
         Some(pool)

@@ -1,6 +1,6 @@
 //! Memberships of a process on its machine: its login and its control groups.
 
-use super::harness::{Case, can_run, installed, skip};
+use super::harness::{Case, can_run, installed, skip_this};
 use crate::common::wait::until;
 use crate::files::open_files::{prepared, survives};
 use std::fs;
@@ -11,7 +11,7 @@ use std::path::PathBuf;
 #[test]
 fn the_login_that_audits_name() {
     if fs::metadata("/proc/self/loginuid").is_err() {
-        return skip("the_login_that_audits_name", "this kernel has no audits");
+        return skip_this("this kernel has no audits");
     }
     survives(
         r#"
@@ -42,14 +42,13 @@ impl Drop for Group {
 
 #[test]
 fn a_control_group_that_is_gone() {
-    let test = "a_control_group_that_is_gone";
-    if !can_run(test) || !installed(test, "python3") {
+    if !can_run() || !installed("python3") {
         return;
     }
     let name = format!("migckpt-test-{:x}", RandomState::new().hash_one(0));
     let group = groups().map(|all| Group(all.join(name)));
     let Some(group) = group.filter(|group| fs::create_dir(&group.0).is_ok()) else {
-        return skip(test, "no control group can be made");
+        return skip_this("no control group can be made");
     };
     let case = Case::new();
     let mut running = prepared(&case, "pause()");
@@ -65,8 +64,6 @@ fn a_control_group_that_is_gone() {
     until("the group to be free", || fs::remove_dir(&group.0).is_ok());
     restored = case.restore();
     case.await_restored(pid);
-    case.go();
-    assert!(restored.end().success(), "{}", case.output());
-    let said = case.output();
+    let said = case.finish(restored);
     assert!(said.contains("its control groups are gone") && said.contains("migckpt-test-"), "{said}");
 }

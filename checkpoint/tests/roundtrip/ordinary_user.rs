@@ -1,6 +1,6 @@
 //! An ordinary user who saves and restores processes; and PIDs that are taken.
 
-use super::harness::{Case, can_run, installed, migckpt, run, skip, victim};
+use super::harness::{Case, can_run, installed, migckpt, skip_this, victim};
 use crate::common::wait::comes_true;
 use crate::files::open_files::prepared;
 use std::fs;
@@ -10,20 +10,19 @@ use std::process::{Command, Stdio};
 const NOBODY: u32 = 65_534;
 
 /// Whether an ordinary user may make a user namespace with a `/proc` here.
-fn has_user_namespaces(test: &str) -> bool {
+fn has_user_namespaces() -> bool {
     let mut probe = Command::new("unshare");
     let probe = probe.args(["--user", "--map-current-user", "--pid", "--fork", "--mount-proc", "true"]);
     let works = probe.uid(NOBODY).gid(NOBODY).stderr(Stdio::null()).status().is_ok_and(|done| done.success());
     if !works {
-        skip(test, "ordinary users may not make user namespaces with a /proc here");
+        skip_this("ordinary users may not make user namespaces with a /proc here");
     }
     works
 }
 
 #[test]
 fn an_ordinary_user() {
-    let test = "an_ordinary_user";
-    if !can_run(test) || !installed(test, "python3") || !has_user_namespaces(test) {
+    if !can_run() || !installed("python3") || !has_user_namespaces() {
         return;
     }
     let case = Case::new();
@@ -66,22 +65,17 @@ touch go; wait $r"#;
 
 #[test]
 fn a_number_that_is_taken() {
-    let test = "a_number_that_is_taken";
-    if !can_run(test) || !installed(test, "python3") {
+    if !can_run() || !installed("python3") {
         return;
     }
     let case = Case::new();
     let program = "pid = os.getpid()\npause()\ncheck('its PID', os.getpid(), pid)\ncheck('in /proc', os.readlink('/proc/self'), str(pid))";
     let running = prepared(&case, program);
-    let (pid, image) = (running.pid().to_string(), case.path("img"));
-    let image = image.to_str().expect("UTF-8");
-    case.save(&pid, &["--leave-running"]);
-    let refused = run(&["restore", image]);
-    let text = String::from_utf8_lossy(&refused.stderr).into_owned();
-    assert!(refused.status.code() == Some(4) && text.contains("--own-pids"), "{text}");
+    case.save(running.pid(), &["--leave-running"]);
+    let text = case.restore_ends_with(4, &[]);
+    assert!(text.contains("--own-pids"), "{text}");
     case.go();
-    let done = run(&["restore", image, "--own-pids"]);
-    assert!(done.status.success(), "{}", String::from_utf8_lossy(&done.stderr));
+    case.restore_ends_with(0, &["--own-pids"]);
     drop(running);
     assert!(case.output().starts_with("as it was\n"), "{}", case.output());
 }

@@ -1,6 +1,6 @@
 //! CPUs that lack something, and programs of another architecture.
 
-use super::harness::{Case, can_run, installed, run, skip};
+use super::harness::{Case, can_run, installed, skip_this};
 use crate::common::wait::await_state;
 use std::fs;
 use std::path::Path;
@@ -8,15 +8,13 @@ use std::process::Command;
 
 #[test]
 fn a_cpu_that_lacks_instructions() {
-    if !can_run("a_cpu_that_lacks_instructions") {
+    if !can_run() {
         return;
     }
     let case = Case::new();
     let mut running = case.start_until_go(&case.path("program"));
     case.dump(&mut running);
     case.go();
-    let image = case.path("img");
-    let image = image.to_str().expect("UTF-8");
     // The image asks for AMD's 3DNow!, which no CPU has that can run this test.
     case.change(|image| {
         let cpu = &mut image.misc.cpu;
@@ -26,14 +24,11 @@ fn a_cpu_that_lacks_instructions() {
             None => cpu.leaves.push((0x8000_0001, 0, [0, 0, 0, 3 << 30])),
         }
     });
-    let refused = run(&["restore", image]);
-    let said = String::from_utf8_lossy(&refused.stderr).into_owned();
-    assert_eq!(refused.status.code(), Some(4), "{said}");
+    let said = case.restore_ends_with(4, &[]);
     assert!(said.contains("lacks: 3dnowext, 3dnow (it ran on one of long ago)"), "{said}");
     assert!(said.contains("--other-cpu"), "{said}");
     assert!(!Path::new(&format!("/proc/{}", running.pid())).exists());
-    let done = run(&["restore", image, "--other-cpu"]);
-    assert_eq!(done.status.code(), Some(0), "{}", String::from_utf8_lossy(&done.stderr));
+    case.restore_ends_with(0, &["--other-cpu"]);
 }
 
 /// A program for i386 that makes the system calls exit(nanosleep(100 s)).
@@ -42,8 +37,7 @@ const PROGRAM: &str = ".globl _start\n.text\n_start:\n  mov $162, %eax\n  mov $t
 
 #[test]
 fn a_32_bit_program() {
-    let test = "a_32_bit_program";
-    if !can_run(test) || !installed(test, "as") || !installed(test, "ld") {
+    if !can_run() || !installed("as") || !installed("ld") {
         return;
     }
     let case = Case::new();
@@ -51,11 +45,11 @@ fn a_32_bit_program() {
     for command in ["as --32 program.s -o program.o", "ld -m elf_i386 program.o -o program"] {
         let built = Command::new("sh").args(["-c", command]).current_dir(case.dir.path()).status();
         if !built.is_ok_and(|status| status.success()) {
-            return skip(test, "as and ld know no i386");
+            return skip_this("as and ld know no i386");
         }
     }
     let Ok(child) = Command::new(case.path("program")).spawn() else {
-        return skip(test, "this kernel runs no 32-bit programs");
+        return skip_this("this kernel runs no 32-bit programs");
     };
     let running = super::harness::Running(child);
     await_state(running.pid(), 'S');

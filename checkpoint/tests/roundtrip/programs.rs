@@ -20,15 +20,8 @@ fn input(path: &Path, lines: u32) {
 
 /// Runs a program undisturbed, and then again while it is moved up to five times: the output must be the same.
 /// `options` are those of `migckpt dump`.
-pub fn same_output_with(
-    options: &[&str],
-    name: &str,
-    program: &str,
-    arguments: &[&str],
-    lines: u32,
-    least_moves: u32,
-) {
-    if !can_run(name) {
+pub fn same_output_with(options: &[&str], program: &str, arguments: &[&str], lines: u32, least_moves: u32) {
+    if !can_run() {
         return;
     }
     // On a quick machine, the program may end after too few moves. It then runs again.
@@ -39,7 +32,7 @@ pub fn same_output_with(
             return;
         }
     }
-    panic!("{name} was moved {moves} times only");
+    panic!("it was moved {moves} times only");
 }
 
 /// Compares an undisturbed run with a moved one. Returns the number of moves.

@@ -1,8 +1,10 @@
 //! Processes that cannot be saved or restored: the reason is named, no process is left, and the image stays as it was.
 //! And how restored processes end.
 
-use super::harness::{Case, can_run, migckpt, run};
+use super::harness::{Case, can_run, migckpt};
 use crate::common::wait::{await_state, exists};
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
 use std::fs;
 use std::process::Stdio;
 
@@ -16,80 +18,70 @@ fn saved(case: &Case, program: &str, arguments: &[&str]) -> i32 {
     pid
 }
 
-fn restore(case: &Case, more: &[&str]) -> (Option<i32>, String) {
-    let image = case.path("img");
-    let output = run(&[&["restore", image.to_str().expect("UTF-8")], more].concat());
-    (output.status.code(), String::from_utf8_lossy(&output.stderr).into_owned())
-}
-
 #[test]
 fn a_number_in_use() {
-    if !can_run("a_number_in_use") {
+    if !can_run() {
         return;
     }
     let case = Case::new();
     let pid = saved(&case, "sleep", &["300"]);
     let first = case.restore();
     case.await_restored(pid);
-    let (code, text) = restore(&case, &[]);
-    assert_eq!(code, Some(4), "{text}");
+    let text = case.restore_ends_with(4, &[]);
     assert!(text.contains(&format!("{pid} is in use by sleep")), "{text}");
     drop(first);
 }
 
 #[test]
 fn its_end_is_its_own() {
-    if !can_run("its_end_is_its_own") {
+    if !can_run() {
         return;
     }
     for (end, status) in [("os._exit(77)", 77), ("os.kill(os.getpid(), 15)", 128 + 15)] {
         let case = Case::new();
         saved(&case, "python3", &["-c", &format!("{UNTIL_GO}{end}")]);
         case.go();
-        assert_eq!(restore(&case, &[]).0, Some(status));
+        assert_eq!(case.try_restore(&[]).0, Some(status));
     }
 }
 
 #[test]
 fn signals_are_passed_on() {
-    if !can_run("signals_are_passed_on") {
+    if !can_run() {
         return;
     }
     let case = Case::new();
     let pid = saved(&case, "sleep", &["300"]);
     let mut restored = case.restore();
     case.await_restored(pid);
-    nix::sys::signal::kill(nix::unistd::Pid::from_raw(restored.pid()), nix::sys::signal::Signal::SIGTERM)
-        .expect("signals");
+    kill(Pid::from_raw(restored.pid()), Signal::SIGTERM).expect("signals");
     assert_eq!(restored.end().code(), Some(128 + 15));
     assert!(!exists(pid));
 }
 
 #[test]
 fn detached_it_goes_on_alone() {
-    if !can_run("detached_it_goes_on_alone") {
+    if !can_run() {
         return;
     }
     let case = Case::new();
     let pid = saved(&case, "sleep", &["300"]);
-    let (code, text) = restore(&case, &["--detach"]);
-    assert_eq!(code, Some(0), "{text}");
+    case.restore_ends_with(0, &["--detach"]);
     assert!(exists(pid));
     let status = fs::read_to_string(format!("/proc/{pid}/status")).expect("status");
     assert!(status.contains("TracerPid:\t0"), "{status}");
-    nix::sys::signal::kill(nix::unistd::Pid::from_raw(pid), nix::sys::signal::Signal::SIGKILL)
-        .expect("kills");
+    kill(Pid::from_raw(pid), Signal::SIGKILL).expect("kills");
 }
 
 #[test]
 fn a_stopped_process_stays_stopped() {
-    if !can_run("a_stopped_process_stays_stopped") {
+    if !can_run() {
         return;
     }
     let case = Case::new();
     let mut running = case.start_asleep("python3", &["-c", UNTIL_GO]);
-    let pid = nix::unistd::Pid::from_raw(running.pid());
-    nix::sys::signal::kill(pid, nix::sys::signal::Signal::SIGSTOP).expect("stops");
+    let pid = Pid::from_raw(running.pid());
+    kill(pid, Signal::SIGSTOP).expect("stops");
     await_state(pid.as_raw(), 'T');
     case.dump(&mut running);
     case.go();
@@ -97,13 +89,13 @@ fn a_stopped_process_stays_stopped() {
     case.await_restored(pid.as_raw());
     // A process that ran would find `go`, and end.
     await_state(pid.as_raw(), 'T');
-    nix::sys::signal::kill(pid, nix::sys::signal::Signal::SIGCONT).expect("continues");
+    kill(pid, Signal::SIGCONT).expect("continues");
     assert!(restored.end().success());
 }
 
 #[test]
 fn a_damaged_image() {
-    if !can_run("a_damaged_image") {
+    if !can_run() {
         return;
     }
     let case = Case::new();
@@ -115,23 +107,22 @@ fn a_damaged_image() {
         let mut bytes = whole.clone();
         bytes[at] ^= 0x10;
         fs::write(&file, &bytes).expect("writes");
-        let (code, text) = restore(&case, &[]);
+        let (code, text) = case.try_restore(&[]);
         assert_eq!(code, Some(1), "byte {at}: {text}");
         fs::write(&file, &whole[..at]).expect("writes");
-        let (code, text) = restore(&case, &[]);
+        let (code, text) = case.try_restore(&[]);
         assert_eq!(code, Some(1), "cut at {at}: {text}");
         assert!(!exists(pid), "a process was left");
     }
     // The undamaged image still works.
     fs::write(&file, &whole).expect("writes");
-    assert_eq!(restore(&case, &["--detach"]).0, Some(0));
-    nix::sys::signal::kill(nix::unistd::Pid::from_raw(pid), nix::sys::signal::Signal::SIGKILL)
-        .expect("kills");
+    assert_eq!(case.try_restore(&["--detach"]).0, Some(0));
+    kill(Pid::from_raw(pid), Signal::SIGKILL).expect("kills");
 }
 
 #[test]
 fn a_replaced_file() {
-    if !can_run("a_replaced_file") {
+    if !can_run() {
         return;
     }
     let case = Case::new();
@@ -145,18 +136,17 @@ fn a_replaced_file() {
     fs::rename(&other, &program).expect("replaces");
     // Without this, the saved program would be found beside the image, under another name.
     fs::remove_dir_all(case.path("img/programs")).expect("removes");
-    let (code, text) = restore(&case, &[]);
-    assert_eq!(code, Some(4), "{text}");
+    let text = case.restore_ends_with(4, &[]);
     assert!(text.contains("/program has "), "{text}");
     assert!(!exists(pid));
     // The original program is installed again.
     fs::copy("/bin/sh", &other).and_then(|_| fs::rename(&other, &program)).expect("replaces");
-    assert_eq!(restore(&case, &[]).0, Some(0));
+    assert_eq!(case.try_restore(&[]).0, Some(0));
 }
 
 #[test]
 fn a_filter_that_asks_a_supervisor() {
-    if !can_run("a_filter_that_asks_a_supervisor") {
+    if !can_run() {
         return;
     }
     let code = "import ctypes, struct, time\nlibc = ctypes.CDLL(None)\n\
@@ -175,7 +165,7 @@ fn a_filter_that_asks_a_supervisor() {
 
 #[test]
 fn through_a_pipe() {
-    if !can_run("through_a_pipe") {
+    if !can_run() {
         return;
     }
     let case = Case::new();
@@ -197,8 +187,8 @@ fn through_a_pipe() {
 }
 
 /// Starts a Python program with something that cannot be saved. The dump must name that, and the program must run on.
-fn refused(name: &str, code: &str, words: &str) {
-    if !can_run(name) {
+fn refused(code: &str, words: &str) {
+    if !can_run() {
         return;
     }
     let begin = "import ctypes, os, time\nlibc = ctypes.CDLL(None, use_errno=True)\n";
@@ -206,10 +196,8 @@ fn refused(name: &str, code: &str, words: &str) {
     let case = Case::new();
     let running = case.start("python3", &["-c", &format!("{begin}{code}{end}")]);
     case.await_ready(running.pid());
-    let image = case.path("img");
-    let done = run(&["dump", &running.pid().to_string(), "--to", image.to_str().expect("UTF-8")]);
-    let text = String::from_utf8_lossy(&done.stderr).into_owned();
-    assert!(!done.status.success() && text.contains(words), "{:?}: {text}", done.status.code());
+    let (code, text) = case.try_save(running.pid(), &[]);
+    assert!(code != Some(0) && text.contains(words), "{code:?}: {text}");
     assert!(exists(running.pid()));
     let status = || fs::read_to_string(format!("/proc/{}/status", running.pid())).expect("status");
     assert!(status().contains("TracerPid:\t0"), "{}", status());
@@ -221,13 +209,13 @@ fn refused(name: &str, code: &str, words: &str) {
 fn a_local_descriptor_table() {
     let code = "entry = (ctypes.c_uint * 4)(0, 0, 0xfffff, 0x51)\n\
         assert libc.syscall(154, 1, ctypes.byref(entry), 16) == 0";
-    refused("a_local_descriptor_table", code, "it has a local descriptor table (modify_ldt)");
+    refused(code, "it has a local descriptor table (modify_ldt)");
 }
 
 #[test]
 fn keys_of_its_own() {
     let code = "assert libc.syscall(248, b'user', b'a key', b'its value', 9, ctypes.c_long(-2)) > 0";
-    refused("keys_of_its_own", code, "it has keys of its own");
+    refused(code, "it has keys of its own");
 }
 
 #[test]
@@ -235,5 +223,5 @@ fn calls_that_it_handles_itself() {
     // The selector allows all calls at first.
     let code = "selector = ctypes.create_string_buffer(8)\n\
         assert libc.prctl(59, 1, ctypes.c_long(0), ctypes.c_long(0), ctypes.byref(selector)) == 0";
-    refused("calls_that_it_handles_itself", code, "it handles its own system calls");
+    refused(code, "it handles its own system calls");
 }

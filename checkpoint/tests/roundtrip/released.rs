@@ -1,7 +1,7 @@
 //! Images and checkpoints of earlier releases must open in this one. `tests/released` has a folder for each release, made
 //! by the scripts there.
 
-use super::harness::{can_run, installed, migckpt, skip};
+use super::harness::{can_run, installed, migckpt, skip_this};
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
@@ -37,7 +37,7 @@ fn releases_with(sample: &str) -> Vec<PathBuf> {
 }
 
 /// Runs a script that restores the sample in `unpacked`, and checks that the output ends with `wanted`.
-fn restore(test: &str, release: &Path, script: &str, unpacked: &Path, wanted: &str) {
+fn restore(release: &Path, script: &str, unpacked: &Path, wanted: &str) {
     let mut command = Command::new("unshare");
     command.args(["-mpf", "--kill-child", "--mount-proc", "bash", "-c", script, "bash"]);
     let done =
@@ -45,7 +45,7 @@ fn restore(test: &str, release: &Path, script: &str, unpacked: &Path, wanted: &s
     let (said, errors) = (String::from_utf8_lossy(&done.stdout), String::from_utf8_lossy(&done.stderr));
     let lacks_registers = errors.contains("(AVX-512)") && !is_x86_feature_detected!("avx512f");
     if lacks_registers || done.status.code() == Some(128 + libc::SIGILL) {
-        return skip(test, &format!("{} uses instructions that this CPU lacks", release.display()));
+        return skip_this(&format!("{} uses instructions that this CPU lacks", release.display()));
     }
     assert!(done.status.success() && said.ends_with(wanted), "{release:?}: {said}{errors}");
 }
@@ -53,23 +53,21 @@ fn restore(test: &str, release: &Path, script: &str, unpacked: &Path, wanted: &s
 /// The guest of `ee226f4d` has jumps in its `stat`, `read` and `write` that lead to code which its host had put there.
 #[test]
 fn checkpoints_and_journals_of_earlier_releases() {
-    let test = "checkpoints_and_journals_of_earlier_releases";
-    if !can_run(test) || !installed(test, "unshare") {
+    if !can_run() || !installed("unshare") {
         return;
     }
     for folder in releases_with("series.tar.zst") {
         let unpacked = tempfile::tempdir().expect("a directory");
         unpack(&folder.join("series.tar.zst"), &unpacked.path().join("series.tar"));
         let wanted = if folder.ends_with("ee226f4d") { "\n3 patches\nall there\n" } else { "\nall there\n" };
-        restore(test, &folder, include_str!("../released/restore-series"), unpacked.path(), wanted);
+        restore(&folder, include_str!("../released/restore-series"), unpacked.path(), wanted);
     }
 }
 
 #[test]
 fn images_of_earlier_releases() {
     use std::os::unix::fs::PermissionsExt;
-    let test = "images_of_earlier_releases";
-    if !can_run(test) || !installed(test, "unshare") {
+    if !can_run() || !installed("unshare") {
         return;
     }
     for folder in releases_with("process.img.zst") {
@@ -83,6 +81,6 @@ fn images_of_earlier_releases() {
         // The image can be read to its end on any CPU.
         let verified = migckpt().arg("verify").arg(at("img")).output().expect("runs");
         assert!(verified.status.success(), "{folder:?}: {}", String::from_utf8_lossy(&verified.stderr));
-        restore(test, &folder, RESTORE, unpacked.path(), "all there\n");
+        restore(&folder, RESTORE, unpacked.path(), "all there\n");
     }
 }

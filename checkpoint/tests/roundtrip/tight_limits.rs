@@ -18,8 +18,7 @@ fn with_few_descriptors(case: &Case, arguments: &[&str]) -> Output {
 
 #[test]
 fn a_table_may_reach_the_limit_of_its_restorer() {
-    const TEST: &str = "a_table_may_reach_the_limit_of_its_restorer";
-    if !can_run(TEST) || !installed(TEST, "python3") {
+    if !can_run() || !installed("python3") {
         return;
     }
     for (opens, fits) in [
@@ -56,8 +55,7 @@ pause(); check('pending', (signal.sigpending(), resource.getrlimit(resource.RLIM
 
 #[test]
 fn a_file_below_the_longest_path_is_not_left_out() {
-    const TEST: &str = "a_file_below_the_longest_path_is_not_left_out";
-    if !can_run(TEST) || !installed(TEST, "python3") {
+    if !can_run() || !installed("python3") {
         return;
     }
     let case = Case::new();

@@ -100,7 +100,7 @@ fn look(pid: i32) -> BTreeMap<String, String> {
 
 #[test]
 fn a_dump_leaves_no_trace() {
-    if !can_run("traceless") {
+    if !can_run() {
         return;
     }
     let rounds = std::env::var("TRACELESS_ROUNDS").ok().and_then(|text| text.parse().ok()).unwrap_or(25);

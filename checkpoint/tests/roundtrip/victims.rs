@@ -1,6 +1,6 @@
 //! One test for each kernel feature.
 
-use super::harness::{Case, can_run, descendants, skip};
+use super::harness::{Case, can_run, descendants, skip_this};
 use crate::common::wait::{exists, until};
 use std::time::Duration;
 
@@ -11,7 +11,7 @@ pub fn survives_times(name: &str, times: usize) {
 
 /// Like [`survives_times`], with further arguments for the dump.
 pub fn survives_saved(name: &str, times: usize, arguments: &[&str]) {
-    if !can_run(name) {
+    if !can_run() {
         return;
     }
     let case = Case::new();
@@ -35,13 +35,11 @@ pub fn survives_saved(name: &str, times: usize, arguments: &[&str]) {
         restored = case.restore();
     }
     case.await_restored(pid);
-    case.go();
-    let status = restored.end();
+    case.passes(restored, name);
     let output = case.output();
-    assert!(status.success() && output.contains(&format!("PASS {name}")), "{status}: {output}");
     let not_had: Vec<&str> = output.lines().filter_map(|line| line.strip_prefix("NOT HAD ")).collect();
     if !not_had.is_empty() {
-        skip(name, &format!("of it, what cannot be had here: {}", not_had.join(", ")));
+        skip_this(&format!("of it, what cannot be had here: {}", not_had.join(", ")));
     }
 }
 
@@ -51,24 +49,24 @@ fn memory() {
 }
 
 /// Whether the CPU has protection keys.
-fn has_keys(test: &str) -> bool {
+fn has_keys() -> bool {
     let has = std::fs::read_to_string("/proc/cpuinfo").unwrap_or_default().contains(" ospke");
     if !has {
-        skip(test, "this CPU or kernel has no protection keys");
+        skip_this("this CPU or kernel has no protection keys");
     }
     has
 }
 
 #[test]
 fn protection_keys() {
-    if has_keys("protection_keys") {
+    if has_keys() {
         survives_times("pkeys", 3);
     }
 }
 
 #[test]
 fn protection_keys_of_a_family() {
-    if has_keys("protection_keys_of_a_family") {
+    if has_keys() {
         survives_saved("pkeys-family", 3, &["--tree"]);
     }
 }

@@ -1,7 +1,7 @@
 //! Calls that a freeze interrupts while signals with handlers are pending: each must end as it would without the
 //! freeze.
 
-use super::harness::{Case, can_run, skip};
+use super::harness::{Case, can_run, skip_this};
 use crate::common::wait::await_state;
 use linux::thread_kick::signal_thread;
 use nix::sys::signal::{Signal, kill};
@@ -32,20 +32,19 @@ fn with_handlers(restored: bool) {
     await_state(pid.as_raw(), 'T');
     case.go();
     kill(pid, Signal::SIGCONT).expect("continues");
-    let status = running.end();
-    assert!(status.success() && case.output().contains("PASS handlers"), "{status}: {}", case.output());
+    case.passes(running, "handlers");
 }
 
 #[test]
 fn handlers_in_interrupted_calls() {
-    if can_run("handlers_in_interrupted_calls") {
+    if can_run() {
         with_handlers(true);
     }
 }
 
 #[test]
 fn handlers_in_interrupted_calls_of_the_original() {
-    if can_run("handlers_in_interrupted_calls_of_the_original") {
+    if can_run() {
         with_handlers(false);
     }
 }
@@ -54,7 +53,7 @@ fn handlers_in_interrupted_calls_of_the_original() {
 /// longer.
 fn saved_while_it_runs(name: &str) {
     let case = Case::new();
-    let mut running = case.start_victim(name);
+    let running = case.start_victim(name);
     let pid = running.pid().to_string();
     case.go();
     for round in 0..4 {
@@ -63,23 +62,18 @@ fn saved_while_it_runs(name: &str) {
         // Its calls wait for four seconds, in which a busy machine makes fewer dumps.
         if code != Some(0) && said.contains("ended") {
             if round == 0 {
-                skip(name, "it has ended before its first dump");
+                skip_this("it has ended before its first dump");
             }
             break;
         }
         assert_eq!(code, Some(0), "dump: {said}");
     }
-    let status = running.end();
-    assert!(
-        status.success() && case.output().contains(&format!("PASS {name}")),
-        "{status}: {}",
-        case.output()
-    );
+    case.passes(running, name);
 }
 
 #[test]
 fn saved_while_it_waits() {
-    if can_run("saved_while_it_waits") {
+    if can_run() {
         saved_while_it_runs("restart");
     }
 }
@@ -87,7 +81,7 @@ fn saved_while_it_waits() {
 /// The victim's filter does not allow restart_syscall(2).
 #[test]
 fn saved_while_it_waits_under_a_filter() {
-    if can_run("saved_while_it_waits_under_a_filter") {
+    if can_run() {
         saved_while_it_runs("filters");
     }
 }

@@ -1,13 +1,12 @@
 //! Asynchronous I/O contexts (io_setup(2)): idle ones, ones with events that nobody has taken, and ones with requests
 //! in flight.
 
-use crate::calls::{PAGE, map, ok};
-use crate::{Meeting, fail, same};
+use crate::calls::{PAGE, PRIVATE, RW, end_of, map, ok};
+use crate::{Meeting, fail, same, wait_until};
 use std::fs::{File, OpenOptions};
 use std::io::Error;
 use std::os::fd::{AsRawFd, FromRawFd};
 use std::os::unix::fs::OpenOptionsExt;
-use std::time::Duration;
 
 const PREAD: u16 = 0;
 const PWRITE: u16 = 1;
@@ -165,7 +164,7 @@ fn drain(what: &str, context: Context, first: u64, count: usize) {
 
 /// Writes and reads a file directly, with a notification.
 fn direct(context: Context, file: &File) {
-    let page = map(0, 1, libc::PROT_READ | libc::PROT_WRITE, libc::MAP_PRIVATE | libc::MAP_ANONYMOUS, -1);
+    let page = map(0, 1, RW, PRIVATE, -1);
     let told = eventfd();
     let (fd, buffer, notified) = (file.as_raw_fd(), page as u64, told.as_raw_fd());
     let request = |data, opcode| Request {
@@ -301,10 +300,7 @@ pub fn in_flight(meeting: &Meeting) {
     add_one(&slow);
     same("in flight", context.take_one().data, 500);
     std::fs::write(meeting.dir.join("idle"), b"").expect("tells that nothing is in flight");
-    let deadline = std::time::Instant::now() + Duration::from_secs(60);
-    while !meeting.dir.join("end").exists() && std::time::Instant::now() < deadline {
-        std::thread::sleep(Duration::from_millis(10));
-    }
+    wait_until("nobody lets us end", || meeting.dir.join("end").exists());
     context.destroy();
 }
 
@@ -313,14 +309,8 @@ pub fn busy(meeting: &Meeting) {
     const AT_ONCE: u64 = 8;
     let (file, context) = (direct_file(meeting), Context::new(64));
     let length = PAGE * AT_ONCE as usize;
-    let pages = map(
-        0,
-        length / PAGE,
-        libc::PROT_READ | libc::PROT_WRITE,
-        libc::MAP_PRIVATE | libc::MAP_ANONYMOUS,
-        -1,
-    );
-    std::fs::write(meeting.dir.join("ready"), b"").expect("tells that it is ready");
+    let pages = map(0, length / PAGE, RW, PRIVATE, -1);
+    meeting.tell_ready();
     let mut round = 0u64;
     while !meeting.dir.join("go").exists() {
         for data in round * AT_ONCE..(round + 1) * AT_ONCE {
@@ -359,7 +349,6 @@ pub fn submitting(meeting: &Meeting) {
         context.submit(&Request { data: 3, opcode: PREAD, fd, buffer, length: 8, ..Request::default() });
         (context.take_one().result, number)
     });
-    std::thread::sleep(Duration::from_millis(100));
     meeting.pause();
     add_one(&writer);
     same("what was read", waiting.join().expect("it returns"), (8, 1));
@@ -398,9 +387,6 @@ pub fn family(meeting: &Meeting) {
     add_one(&turn);
     number_of(&turned);
     drain("the parent's", context, 10, 5);
-    let mut status = 0;
-    // SAFETY: `status` outlives the call.
-    ok("waitpid", unsafe { libc::waitpid(child, &raw mut status, 0) });
-    same("the child's end", status, 0);
+    same("the child's end", end_of(child), 0);
     context.destroy();
 }

@@ -1,18 +1,14 @@
 //! Explicit huge pages (hugetlb): in every kind of mapping, shared between processes, and pages that were never
 //! allocated.
 
-use crate::calls::{PAGE, fill, is_filled, map, ok};
-use crate::{Meeting, fail, same};
+use crate::calls::{PAGE, PRIVATE, RW, SHARED, advise, end_of, fill, is_filled, map, ok, protect};
+use crate::{Meeting, fail, same, wait_until};
 use std::fs::File;
 use std::os::fd::{AsRawFd, FromRawFd};
 use std::os::unix::fs::{FileExt, MetadataExt};
 use std::sync::atomic::{AtomicU32, Ordering::SeqCst};
-use std::time::{Duration, Instant};
 
 const HUGE: usize = 2 << 20;
-const RW: i32 = libc::PROT_READ | libc::PROT_WRITE;
-const PRIVATE: i32 = libc::MAP_PRIVATE | libc::MAP_ANONYMOUS;
-const SHARED: i32 = libc::MAP_SHARED | libc::MAP_ANONYMOUS;
 /// Flags for pages of 2 MiB: 21 is the logarithm of the size.
 const OF_2_MIB: i32 = libc::MAP_HUGETLB | 21 << libc::MAP_HUGE_SHIFT;
 
@@ -32,16 +28,6 @@ fn part(file: &File, first: usize, pages: usize, flags: i32) -> *mut u8 {
 fn page(at: *mut u8, number: usize) -> *mut u8 {
     // SAFETY: the callers stay within their mappings.
     unsafe { at.add(number * HUGE) }
-}
-
-fn protect(at: *mut u8, prot: i32) {
-    // SAFETY: a page that this test has mapped.
-    ok("mprotect", unsafe { libc::mprotect(at.cast(), HUGE, prot) });
-}
-
-fn advise(at: *mut u8, pages: usize, advice: i32) {
-    // SAFETY: pages that this test has mapped.
-    ok("madvise", unsafe { libc::madvise(at.cast(), pages * HUGE, advice) });
 }
 
 /// Makes the kernel allocate a page, which stays zero.
@@ -112,13 +98,13 @@ pub fn run(meeting: &Meeting) {
     touch(page(private, 2));
     fill(page(private, 3), HUGE, 2);
     fill(page(private, 5), HUGE, 3);
-    protect(page(private, 3), libc::PROT_READ);
-    protect(page(private, 5), libc::PROT_NONE);
+    protect(page(private, 3), HUGE / PAGE, libc::PROT_READ);
+    protect(page(private, 5), HUGE / PAGE, libc::PROT_NONE);
     // SAFETY: a page of that mapping, which nothing uses.
     ok("munmap", unsafe { libc::munmap(page(private, 4).cast(), HUGE) });
     let unreserved = huge(16, PRIVATE | libc::MAP_NORESERVE);
     fill(page(unreserved, 7), HUGE, 4);
-    advise(unreserved, 16, libc::MADV_DONTFORK);
+    advise(unreserved, 16 * HUGE / PAGE, libc::MADV_DONTFORK);
     let shared = huge(4, SHARED);
     fill(page(shared, 1), HUGE, 5);
     touch(page(shared, 2));
@@ -157,7 +143,7 @@ pub fn run(meeting: &Meeting) {
     meeting.pause();
     same("what the kernel shows", look(), before);
 
-    protect(page(private, 5), libc::PROT_READ);
+    protect(page(private, 5), HUGE / PAGE, libc::PROT_READ);
     let filled = [
         is_filled(private, HUGE, 1),
         is_filled(page(private, 3), HUGE, 2),
@@ -210,14 +196,6 @@ struct Progress {
     checked: AtomicU32,
 }
 
-fn wait_until(what: &str, holds: impl Fn() -> bool) {
-    let deadline = Instant::now() + Duration::from_secs(300);
-    while !holds() {
-        assert!(Instant::now() < deadline, "{what}");
-        std::thread::sleep(Duration::from_millis(2));
-    }
-}
-
 fn check_pages(who: &str, at: *mut u8, own: &[(usize, u64)], gone: Option<usize>) {
     for number in (0..COMMON).filter(|&number| Some(number) != gone) {
         let seed = own.iter().find(|own| own.0 == number).map_or(number as u64, |own| own.1);
@@ -259,7 +237,7 @@ pub fn family(meeting: &Meeting) {
     let pages_of_grandchild = [(2, 22), (3, 33), (4, 44)];
     let prepare = || {
         pages_of_child.iter().for_each(|&(number, seed)| fill(page(private, number), HUGE, seed));
-        advise(page(private, 5), 1, libc::MADV_DONTNEED);
+        advise(page(private, 5), HUGE / PAGE, libc::MADV_DONTNEED);
         let prepare = || fill(page(private, 4), HUGE, 44);
         let check = || check_pages("grandchild", private, &pages_of_grandchild, Some(5));
         member(progress, 1, prepare, check);
@@ -289,10 +267,7 @@ pub fn family(meeting: &Meeting) {
     check_pages("root", private, &[(6, 66)], None);
     wait_until("the child", || progress.checked.load(SeqCst) == 2);
     same("through the file", is_filled(page(window, 1), HUGE, 77), true);
-    let mut status = 0;
-    // SAFETY: `status` outlives the call.
-    same("child", unsafe { libc::waitpid(child as i32, &raw mut status, 0) }, child as i32);
-    same("child's status", status, 0);
+    same("child's status", end_of(child as i32), 0);
 }
 
 /// Huge pages for which nothing is reserved.

@@ -5,23 +5,9 @@ pub(super) mod huge_pages;
 pub(super) mod pkeys;
 pub(super) mod stacks;
 
-use crate::calls::{PAGE, fill, is_filled, map, ok, status};
+use crate::calls::{PAGE, PRIVATE, RW, SHARED, advise, fill, flags_of, is_filled, map, ok, protect, status};
 use crate::{Meeting, fail, same};
 use std::os::fd::AsRawFd;
-
-const RW: i32 = libc::PROT_READ | libc::PROT_WRITE;
-const PRIVATE: i32 = libc::MAP_PRIVATE | libc::MAP_ANONYMOUS;
-const SHARED: i32 = libc::MAP_SHARED | libc::MAP_ANONYMOUS;
-
-fn protect(at: *mut u8, pages: usize, prot: i32) {
-    // SAFETY: a range that this test has mapped.
-    ok("mprotect", unsafe { libc::mprotect(at.cast(), pages * PAGE, prot) });
-}
-
-fn advise(at: *mut u8, pages: usize, advice: i32) {
-    // SAFETY: a range that this test has mapped.
-    ok("madvise", unsafe { libc::madvise(at.cast(), pages * PAGE, advice) });
-}
 
 /// Reads `/proc/self/maps` into memory that is there already, so that the read changes nothing.
 fn maps(buffer: &mut Vec<u8>) -> String {
@@ -54,13 +40,6 @@ fn merged(maps: &str) -> Vec<(u64, u64, String)> {
         }
     }
     out
-}
-
-fn flags_of(at: *const u8) -> String {
-    let text = std::fs::read_to_string("/proc/self/smaps").expect("smaps");
-    let start = format!("{:x}-", at as usize);
-    let mut lines = text.lines().skip_while(|line| !line.starts_with(&start));
-    lines.find_map(|line| line.strip_prefix("VmFlags:")).unwrap_or_default().trim().to_string()
 }
 
 /// Uses about a mebibyte and a half of the stack.

@@ -1,13 +1,10 @@
 //! Protection keys (pkeys(7)), execute-only memory, and code that is written and then protected.
 
-use crate::calls::{PAGE, fill, is_filled, map, ok};
-use crate::{Meeting, same};
+use crate::calls::{PAGE, PRIVATE, RW, SHARED, end_of, fill, is_filled, map, ok};
+use crate::{Meeting, same, wait_until};
 use std::arch::asm;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-const RW: i32 = libc::PROT_READ | libc::PROT_WRITE;
-const PRIVATE: i32 = libc::MAP_PRIVATE | libc::MAP_ANONYMOUS;
-const SHARED: i32 = libc::MAP_SHARED | libc::MAP_ANONYMOUS;
 const NO_ACCESS: u64 = 1;
 const NO_WRITE: u64 = 2;
 
@@ -118,10 +115,7 @@ pub fn run(meeting: &Meeting, family: bool) {
     same("memory with a freed key", is_filled(memory[1], 4 * PAGE, 1), true);
     same("shared memory", is_filled(shared, 4 * PAGE, 4), true);
     if let Some(child) = child {
-        let mut status = 0;
-        // SAFETY: our child; `status` outlives the call.
-        ok("waitpid", unsafe { libc::waitpid(child, &raw mut status, 0) });
-        same("the child", status, 0);
+        same("the child", end_of(child), 0);
     }
 }
 
@@ -131,9 +125,7 @@ fn child(meeting: &Meeting, at: *mut u8, freed: i64) -> i32 {
     // SAFETY: the child uses this program's memory by itself: there is a thread, which holds no lock.
     let pid = ok("fork", unsafe { libc::fork() });
     if pid != 0 {
-        while !meeting.dir.join("child").exists() {
-            std::thread::sleep(std::time::Duration::from_millis(5));
-        }
+        wait_until("the child is not ready", || meeting.dir.join("child").exists());
         return pid;
     }
     // Key 3 is the lowest one that is free.

@@ -1,11 +1,9 @@
 //! Stacks that grow downwards by themselves (`MAP_GROWSDOWN`, mmap(2)), and the gap that is kept below them.
 
-use crate::calls::{PAGE, fill, is_filled, map, ok};
+use crate::calls::{PAGE, PRIVATE, RW, fill, is_filled, map, ok, pipe};
 use crate::{Meeting, same};
 use std::hint::black_box;
 
-const RW: i32 = libc::PROT_READ | libc::PROT_WRITE;
-const ANONYMOUS: i32 = libc::MAP_PRIVATE | libc::MAP_ANONYMOUS;
 /// Pages of address space that belong to each stack.
 const ROOM: usize = 2048;
 /// Pages that a stack has from the beginning.
@@ -22,7 +20,7 @@ struct Room {
 impl Room {
     /// Makes several rooms, none of which has its stack in the free part of another.
     fn several<const N: usize>() -> [Room; N] {
-        let reserve = |_| map(0, ROOM, libc::PROT_NONE, ANONYMOUS | libc::MAP_NORESERVE, -1);
+        let reserve = |_| map(0, ROOM, libc::PROT_NONE, PRIVATE | libc::MAP_NORESERVE, -1);
         [(); N].map(reserve).map(Room::at)
     }
 
@@ -31,7 +29,7 @@ impl Room {
         unsafe {
             ok("munmap", libc::munmap(start.cast(), ROOM * PAGE));
             let end = start.add(ROOM * PAGE);
-            let flags = ANONYMOUS | libc::MAP_GROWSDOWN | libc::MAP_FIXED_NOREPLACE;
+            let flags = PRIVATE | libc::MAP_GROWSDOWN | libc::MAP_FIXED_NOREPLACE;
             let stack = map(end.sub(FIRST * PAGE) as usize, FIRST, RW, flags, -1);
             assert_eq!(stack, end.sub(FIRST * PAGE), "not there");
             Room { start, end }
@@ -46,10 +44,9 @@ impl Room {
 
     /// Whether the page can be read. A system call grows a stack as the program itself does, and reports if it cannot.
     fn can_be_read(&self, below: usize) -> bool {
-        let mut pipe = [0; 2];
+        let pipe = pipe(0);
         // SAFETY: the descriptors are ours; what cannot be read is told by EFAULT.
         unsafe {
-            ok("pipe", libc::pipe(pipe.as_mut_ptr()));
             let wrote = libc::write(pipe[1], self.page(below).cast(), 1);
             libc::close(pipe[0]);
             libc::close(pipe[1]);
@@ -79,7 +76,7 @@ pub fn run(meeting: &Meeting) {
     let [free, bounded] = Room::several();
     free.grow(1..=300, 1000);
     // This mapping lies below the second stack, near enough to be in its way before the stack fills its room.
-    let below = map(bounded.start as usize, 8, RW, ANONYMOUS | libc::MAP_FIXED_NOREPLACE, -1);
+    let below = map(bounded.start as usize, 8, RW, PRIVATE | libc::MAP_FIXED_NOREPLACE, -1);
     fill(below, 8 * PAGE, 7);
     bounded.grow(1..=600, 5000);
     let used = deep(64);

@@ -1,6 +1,6 @@
 //! Locks in memory that processes share, with waiters in them: plain, with priority inheritance, robust.
 
-use crate::calls::{map, ok};
+use crate::calls::{RW, SHARED, end_of, map, ok};
 use crate::{Meeting, same};
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
@@ -93,8 +93,7 @@ fn child(shared: *mut Shared, n: u32) -> ! {
 }
 
 pub fn run(meeting: &Meeting) {
-    let flags = libc::MAP_SHARED | libc::MAP_ANONYMOUS;
-    let shared: *mut Shared = map(0, 1, libc::PROT_READ | libc::PROT_WRITE, flags, -1).cast();
+    let shared: *mut Shared = map(0, 1, RW, SHARED, -1).cast();
     make(shared);
     // SAFETY: the memory stays mapped, and is used by atomics or under its locks.
     let this = unsafe {
@@ -126,8 +125,7 @@ pub fn run(meeting: &Meeting) {
         libc::pthread_cond_broadcast(&raw mut this.condition);
         ok("the robust one", libc::pthread_mutex_unlock(&raw mut this.robust));
         for pid in children {
-            let mut status = 0;
-            ok("waitpid", libc::waitpid(pid, &raw mut status, 0));
+            let status = end_of(pid);
             ends.push(if libc::WIFEXITED(status) { libc::WEXITSTATUS(status) } else { -status });
         }
         same("whose owner has died", libc::pthread_mutex_lock(&raw mut this.left), libc::EOWNERDEAD);

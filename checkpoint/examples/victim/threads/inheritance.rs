@@ -1,7 +1,7 @@
 //! Settings that a thread has inherited from its maker, and settings that it has changed itself. Each thread differs in
 //! one thing.
 
-use crate::calls::{ok, status};
+use crate::calls::{ok, prctl, status};
 use crate::{Meeting, same};
 use std::sync::{Arc, Barrier};
 
@@ -27,11 +27,6 @@ const WAYS: [&str; 14] = [
     "bounds",
     "no new privileges",
 ];
-
-fn prctl(option: i32, value: u64, more: u64) -> i32 {
-    // SAFETY: none of the options used with it takes a pointer.
-    unsafe { libc::prctl(option, value, more, 0, 0) }
-}
 
 /// Everything about the calling thread, in words.
 fn describe() -> Vec<String> {

@@ -4,8 +4,8 @@ pub(super) mod futexes;
 pub(super) mod inheritance;
 pub(super) mod schedules;
 
-use crate::calls::ok;
-use crate::{Meeting, fail, same};
+use crate::calls::{ok, tid};
+use crate::{Meeting, fail, join, same};
 use std::arch::asm;
 use std::cell::Cell;
 use std::sync::atomic::{AtomicI32, AtomicU32, Ordering};
@@ -16,11 +16,6 @@ static UP: AtomicI32 = AtomicI32::new(0);
 
 thread_local! {
     static LOCAL: Cell<u64> = const { Cell::new(0) };
-}
-
-fn tid() -> i64 {
-    // SAFETY: no arguments.
-    unsafe { libc::syscall(libc::SYS_gettid) }
 }
 
 fn comm() -> String {
@@ -35,7 +30,6 @@ fn spin(n: u64) {
     let pattern: [u64; 4] = std::array::from_fn(|k| n << 32 | k as u64 | 0xab00);
     let (mut out, mut low) = ([0u64; 4], [0u64; 2]);
     let avx = std::arch::is_x86_feature_detected!("avx");
-    let (before, after): (u32, u32);
     // A rounding mode that is not the default (round down), to be seen again in MXCSR.
     let (mxcsr, mut found) = (0x3f80u32, 0u32);
     // SAFETY: reads and writes only the arrays named, and the flag; clobbers are declared.
@@ -54,10 +48,7 @@ fn spin(n: u64) {
              p = in(reg) pattern.as_ptr(), f = in(reg) GO.as_ptr(), o = in(reg) low.as_mut_ptr(),
              m = in(reg) &raw const mxcsr, x = in(reg) &raw mut found, s = in(reg) &mut 0u32,
              n = in(reg) n, r = lateout(reg) _, out("r12") _, out("xmm7") _);
-        before = 0;
-        after = 0;
     }
-    let _ = (before, after);
     if avx {
         same("AVX registers", out, pattern);
     }
@@ -154,18 +145,14 @@ pub fn run(meeting: &Meeting) {
     let own = tid();
     meeting.pause();
     same("the leader's TID", tid(), own);
-    same("the PID", i64::from(std::process::id()), own);
+    same("the PID", std::process::id() as i32, own);
     check_rseq();
     GO.store(1, Ordering::SeqCst);
     std::thread::sleep(std::time::Duration::from_millis(20));
     GO.store(2, Ordering::SeqCst);
     *pair.0.lock().expect("the lock") = 42;
     pair.1.notify_all();
-    for thread in threads {
-        if thread.join().is_err() {
-            fail("a thread has panicked");
-        }
-    }
+    threads.into_iter().for_each(join);
     same("a robust mutex", robust.lock(), libc::EOWNERDEAD);
     let more = std::thread::spawn(tid).join().expect("a new thread");
     if more == own {

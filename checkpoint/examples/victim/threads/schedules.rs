@@ -1,7 +1,7 @@
 //! Scheduling of threads: policies, priorities, CPUs, I/O priorities and timer slack, with one setting for each thread.
 
 use crate::calls::ok;
-use crate::{Meeting, fail, same};
+use crate::{Meeting, fail, join, same};
 use std::sync::{Arc, Barrier};
 
 /// `struct sched_attr` without clamps of utilisation (sched_setattr(2), `SCHED_ATTR_SIZE_VER0`).
@@ -122,9 +122,5 @@ pub fn run(meeting: &Meeting) {
     meeting.pause();
     same("the leader", Schedule::read(), wanted);
     barrier.wait();
-    for thread in threads {
-        if thread.join().is_err() {
-            fail("a thread has panicked");
-        }
-    }
+    threads.into_iter().for_each(join);
 }

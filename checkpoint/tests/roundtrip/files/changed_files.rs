@@ -24,8 +24,7 @@ fn restore(case: &Case, more: &[&str]) -> (Option<i32>, String) {
     let _ = fs::remove_file(case.path("img/restored"));
     // Earlier output of the program is removed too.
     File::create(case.path("out")).expect("the output's file");
-    let done = run(&[&["restore", case.path("img").to_str().expect("UTF-8")], more].concat());
-    (done.status.code(), String::from_utf8_lossy(&done.stderr).into_owned())
+    case.try_restore(more)
 }
 
 const READER: &str =
@@ -33,7 +32,7 @@ const READER: &str =
 
 #[test]
 fn an_input() {
-    if !can_run("an_input") || !installed("an_input", "python3") {
+    if !can_run() || !installed("python3") {
         return;
     }
     let lines = |count: usize| (0..count).map(|n| format!("{n}\n")).collect::<String>();
@@ -68,8 +67,7 @@ fn an_input() {
 
 #[test]
 fn a_library_overwritten_in_place() {
-    let test = "a_library_overwritten_in_place";
-    if !can_run(test) || !installed(test, "python3") {
+    if !can_run() || !installed("python3") {
         return;
     }
     let case = Case::new();
@@ -90,7 +88,7 @@ fn a_library_overwritten_in_place() {
 /// A process was left running by the dump, and has written more since.
 #[test]
 fn a_log_that_went_on() {
-    if !can_run("a_log_that_went_on") || !installed("a_log_that_went_on", "python3") {
+    if !can_run() || !installed("python3") {
         return;
     }
     let writer = |mode: &str| {
@@ -134,18 +132,14 @@ fn a_log_that_went_on() {
 /// A restored process has written to its log, is lost, and is restored again: it writes the same lines.
 #[test]
 fn a_log_of_an_image_that_is_restored_again() {
-    let test = "a_log_of_an_image_that_is_restored_again";
-    if !can_run(test) || !installed(test, "python3") {
+    if !can_run() || !installed("python3") {
         return;
     }
     let case = Case::new();
     drop(saved(&case, "f = open('log', 'a', buffering=1)\npause()\nf.write('two\\n')", &[]));
     case.go();
     let restore = |more: &[&str]| {
-        let done = run(&[&["restore", case.path("img").to_str().expect("UTF-8")], more].concat());
-        assert!(done.status.success());
-        let log = fs::read_to_string(case.path("log")).expect("a log");
-        (String::from_utf8_lossy(&done.stderr).into_owned(), log)
+        (case.restore_ends_with(0, more), fs::read_to_string(case.path("log")).expect("a log"))
     };
     assert_eq!(restore(&[]), (String::new(), "two\n".into()));
     let (text, log) = restore(&["--truncate-outputs"]);
@@ -157,8 +151,7 @@ fn a_log_of_an_image_that_is_restored_again() {
 /// A process that is saved alone shares its output with the script that has started it, and the script goes on.
 #[test]
 fn an_output_that_others_write_too() {
-    let test = "an_output_that_others_write_too";
-    if !can_run(test) || !installed(test, "python3") {
+    if !can_run() || !installed("python3") {
         return;
     }
     let program = "f = open('log', 'w', buffering=1)\nf.write('one\\n')\npause()\nf.write('two\\n')";
@@ -184,8 +177,7 @@ fn an_output_that_others_write_too() {
 /// Logs that are moved away without anything in their place (logrotate(8), nocreate).
 #[test]
 fn outputs_that_are_gone() {
-    let test = "outputs_that_are_gone";
-    if !can_run(test) || !installed(test, "python3") {
+    if !can_run() || !installed("python3") {
         return;
     }
     let program = "a, b = open('a', 'a', buffering=1), open('b', 'w', buffering=1); os.chmod('a', 0o640)
@@ -195,8 +187,8 @@ a.write('two\\n'); b.write('two\\n')";
     let case = Case::new();
     drop(saved(&case, program, &[]));
     ["a", "b"].into_iter().for_each(|name| fs::remove_file(case.path(name)).expect("removes"));
-    let tried = run(&["restore", "--dry-run", case.path("img").to_str().expect("UTF-8")]);
-    assert!(tried.status.success() && !case.path("a").exists(), "{}", String::from_utf8_lossy(&tried.stderr));
+    case.restore_ends_with(0, &["--dry-run"]);
+    assert!(!case.path("a").exists());
     let (code, text) = restore(&case, &[]);
     assert!(code == Some(0) && text.contains("/a, which it writes, was gone, and begins anew"), "{text}");
     for name in ["a", "b"] {
@@ -211,8 +203,7 @@ a.write('two\\n'); b.write('two\\n')";
 /// A process that writes in the middle of a file cannot go on in another file.
 #[test]
 fn an_output_that_was_replaced() {
-    let test = "an_output_that_was_replaced";
-    if !can_run(test) || !installed(test, "python3") {
+    if !can_run() || !installed("python3") {
         return;
     }
     let program =
@@ -231,8 +222,7 @@ os.write(f, b'five')";
 /// A directory is known by its name, and the name can lead to another directory.
 #[test]
 fn a_directory_in_the_place_of_another() {
-    let test = "a_directory_in_the_place_of_another";
-    if !can_run(test) || !installed(test, "python3") {
+    if !can_run() || !installed("python3") {
         return;
     }
     // This gives the thread mounts of its own.
@@ -240,17 +230,12 @@ fn a_directory_in_the_place_of_another() {
     let program = "os.mkdir('work'); os.chdir('work'); open('../ready', 'w').close(); wait_for('../go')";
     let case = Case::new();
     let mut running = prepared(&case, program);
-    let (pid, work) = (running.pid().to_string(), case.path("work"));
-    let image = case.path("img");
-    let dump = || run(&["dump", &pid, "--to", image.to_str().expect("UTF-8")]);
+    let work = case.path("work");
     let none = None::<&str>;
     mount(Some("tmpfs"), &work, Some("tmpfs"), MsFlags::empty(), none).expect("mounts");
-    let done = dump();
-    let text = String::from_utf8_lossy(&done.stderr);
-    assert!(done.status.code() == Some(4) && text.contains("/work does not lead"), "{text}");
+    case.refuses(running.pid(), &[], "/work does not lead");
     umount(&work).expect("unmounts");
-    assert!(dump().status.success());
-    running.end();
+    case.dump(&mut running);
     fs::rename(&work, case.path("old")).and_then(|()| fs::create_dir(&work)).expect("another directory");
     let (code, text) = restore(&case, &[]);
     assert!(code == Some(0) && text.contains("/work is another one"), "{text}");
@@ -259,8 +244,7 @@ fn a_directory_in_the_place_of_another() {
 /// A small file that is written through memory alone, as a Java program's `/tmp/hsperfdata_USER/PID`.
 #[test]
 fn a_mapped_file_that_was_tidied_away() {
-    let test = "a_mapped_file_that_was_tidied_away";
-    if !can_run(test) || !installed(test, "python3") {
+    if !can_run() || !installed("python3") {
         return;
     }
     let program = r#"
@@ -325,34 +309,27 @@ check("written", shared[4096:4102], b"Second")
 /// An image is restored twice: generators of random numbers in its memory cannot know that there are two of them.
 #[test]
 fn an_image_restored_again() {
-    if !can_run("an_image_restored_again") {
+    if !can_run() {
         return;
     }
     let case = Case::new();
     let mut running = case.start_until_go(&case.path("program"));
     case.dump(&mut running);
     case.go();
-    let restored = || {
-        String::from_utf8_lossy(&run(&["restore", case.path("img").to_str().expect("UTF-8")]).stderr)
-            .into_owned()
-    };
-    assert_eq!(restored(), "");
-    assert!(restored().contains("this image has been restored before"));
+    assert_eq!(case.try_restore(&[]).1, "");
+    assert!(case.try_restore(&[]).1.contains("this image has been restored before"));
 }
 
 #[test]
 fn the_image_of_another_process() {
-    if !can_run("the_image_of_another_process") {
+    if !can_run() {
         return;
     }
     let case = Case::new();
     let (first, second) = (case.start("sleep", &["60"]), case.start("sleep", &["60"]));
     let image = case.path("img");
     let dump = |running: &Running, more: &[&str]| {
-        let pid = running.pid().to_string();
-        let place = image.to_str().expect("UTF-8");
-        let done = run(&[&["dump", &pid, "--leave-running", "--to", place], more].concat());
-        (done.status.code(), String::from_utf8_lossy(&done.stderr).into_owned())
+        case.try_save(running.pid(), &[&["--leave-running"], more].concat())
     };
     assert_eq!(dump(&first, &[]).0, Some(0));
     assert_eq!(dump(&first, &[]).0, Some(0));

@@ -82,8 +82,7 @@ fn program(seed: u32) -> String {
 
 #[test]
 fn both_ways_tell_the_same() {
-    const TEST: &str = "both_ways_tell_the_same";
-    if !can_run(TEST) || !installed(TEST, "python3") {
+    if !can_run() || !installed("python3") {
         return;
     }
     for _ in 0..4 {

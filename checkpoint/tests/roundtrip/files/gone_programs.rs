@@ -87,8 +87,7 @@ check("it is there", os.path.samefile("/proc/self/exe", "copy (deleted)"), True)
 /// A deleted program of two processes, as after an upgrade: each can be saved alone.
 #[test]
 fn a_deleted_program_of_two() {
-    let test = "a_deleted_program_of_two";
-    if !can_run(test) {
+    if !can_run() {
         return;
     }
     let case = Case::new();
@@ -97,16 +96,14 @@ fn a_deleted_program_of_two() {
     let other = case.start(program.to_str().expect("UTF-8"), &["-c", "sleep 60; :"]);
     fs::remove_file(&program).expect("removes");
     case.dump(&mut running);
-    case.go();
-    assert!(case.restore().end().success(), "{}", case.output());
+    case.finish(case.restore());
     drop(other);
 }
 
 /// An image with its programs, which needs none of the installed ones.
 #[test]
 fn programs_in_the_image() {
-    let test = "programs_in_the_image";
-    if !can_run(test) {
+    if !can_run() {
         return;
     }
     let case = Case::new();
@@ -118,8 +115,7 @@ fn programs_in_the_image() {
     running.end();
     case.go();
     fs::remove_file(&program).expect("removes");
-    let done = run(&["restore", image]);
-    assert!(done.status.success(), "{}", String::from_utf8_lossy(&done.stderr));
+    case.restore_ends_with(0, &[]);
     let shown = String::from_utf8_lossy(&run(&["inspect", image]).stdout).into_owned();
     assert!(!shown.contains(" /lib") && !shown.contains(" /usr/lib"), "{shown}");
 }
@@ -127,7 +123,7 @@ fn programs_in_the_image() {
 /// A program that is built anew, or upgraded, while one of its processes is an image.
 #[test]
 fn a_program_that_was_replaced_since_the_dump() {
-    if !can_run("a_program_that_was_replaced_since_the_dump") {
+    if !can_run() {
         return;
     }
     let case = Case::new();
@@ -169,8 +165,7 @@ os.chdir(top)
 /// An object that a restore cannot make again is named while the process still runs.
 #[test]
 fn what_a_restore_could_not_make() {
-    let test = "what_a_restore_could_not_make";
-    if !can_run(test) || !installed(test, "python3") {
+    if !can_run() || !installed("python3") {
         return;
     }
     let case = Case::new();
@@ -179,13 +174,7 @@ fn what_a_restore_could_not_make() {
                    assert libc.mount(b'none', b'm', b'tmpfs', 0, None) == 0\nf = open('m/data', 'w+'); f.write('kept'); f.flush()\n\
                    assert libc.umount2(b'm', 2) == 0\npause()\ncheck('contents', os.pread(f.fileno(), 9, 0), b'kept')";
     let running = prepared(&case, program);
-    let image = case.path("img");
-    let done = run(&["dump", &running.pid().to_string(), "--to", image.to_str().expect("UTF-8")]);
-    let text = String::from_utf8_lossy(&done.stderr);
-    assert_eq!(done.status.code(), Some(4), "{text}");
-    assert!(text.contains("fd ") && text.contains("data"), "{text}");
-    case.go();
-    let mut running = running;
-    assert!(running.end().success());
-    assert_eq!(case.output(), "as it was\n");
+    let (code, text) = case.try_save(running.pid(), &[]);
+    assert!(code == Some(4) && text.contains("fd ") && text.contains("data"), "{code:?}: {text}");
+    assert_eq!(case.finish(running), "as it was\n");
 }

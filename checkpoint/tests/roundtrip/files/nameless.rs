@@ -127,7 +127,7 @@ fn a_nameless_file_of_two_processes() {
 
 #[test]
 fn nameless_files_that_are_not_carried() {
-    if !can_run("nameless_files_that_are_not_carried") {
+    if !can_run() {
         return;
     }
     for (program, words) in [

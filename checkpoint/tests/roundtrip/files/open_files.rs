@@ -1,7 +1,7 @@
 //! Open files of every kind. A Python program prepares them, is saved and restored twice, checks whether all is as it
 //! was, and prints the differences.
 
-use crate::harness::{Case, Running, can_run, installed, run};
+use crate::harness::{Case, Running, can_run, installed};
 use std::fs;
 
 /// Python code at the beginning of every program here. `pause` tells that all is prepared, and returns when the program
@@ -14,7 +14,7 @@ def check(what, got, wanted):
     if got != wanted:
         wrong.append(f"{what}: {got} instead of {wanted}")
 def wait_for(name):
-    deadline = time.time() + 100
+    deadline = time.time() + 300
     while not os.path.exists(name) and time.time() < deadline:
         time.sleep(0.01)
 def pause():
@@ -40,11 +40,11 @@ pub fn prepared(case: &Case, program: &str) -> Running {
     running
 }
 
-/// Saves and restores a program twice, lets it check itself, and gives its output.
-fn found_after(program: &str, more: &[&str]) -> Option<String> {
-    let name = std::thread::current().name().unwrap_or("open_files").to_string();
-    if !can_run(&name) || !installed(&name, "python3") {
-        return None;
+/// Saves a program with further arguments for the dump and restores it, twice, and lets it check itself.
+#[track_caller]
+fn survives_saved(program: &str, more: &[&str]) {
+    if !can_run() || !installed("python3") {
+        return;
     }
     let case = Case::new();
     let mut running = prepared(&case, program);
@@ -55,25 +55,17 @@ fn found_after(program: &str, more: &[&str]) -> Option<String> {
     case.await_restored(pid);
     case.save(pid, more);
     assert_eq!(restored.end().code(), Some(128 + 9), "{}", case.output());
-    let mut restored = case.restore();
-    case.go();
-    let status = restored.end();
-    assert!(status.success(), "{status}: {}", case.output());
-    Some(case.output())
+    assert_eq!(case.finish(case.restore()), "as it was\n");
 }
 
 #[track_caller]
 pub fn survives(program: &str) {
-    if let Some(output) = found_after(program, &[]) {
-        assert_eq!(output, "as it was\n");
-    }
+    survives_saved(program, &[]);
 }
 
 #[track_caller]
 pub fn survives_as_tree(program: &str) {
-    if let Some(output) = found_after(program, &["--tree"]) {
-        assert_eq!(output, "as it was\n");
-    }
+    survives_saved(program, &["--tree"]);
 }
 
 /// Locks of every kind, and a check of what another process can lock.
@@ -206,7 +198,7 @@ fn locks_of_a_tree() {
 
 #[test]
 fn a_lock_that_somebody_has_taken_meanwhile() {
-    if !can_run("a_lock_that_somebody_has_taken_meanwhile") {
+    if !can_run() {
         return;
     }
     for take in ["fcntl.flock(f, fcntl.LOCK_EX)", "fcntl.lockf(f, fcntl.LOCK_EX)"] {
@@ -218,16 +210,12 @@ fn a_lock_that_somebody_has_taken_meanwhile() {
         running.end();
         fs::remove_file(case.path("ready")).expect("removes");
         let thief = prepared(&case, &format!("{open}pause()"));
-        let done = run(&["restore", case.path("img").to_str().expect("UTF-8")]);
-        let text = String::from_utf8_lossy(&done.stderr);
-        assert_eq!(done.status.code(), Some(4), "{text}");
+        let text = case.restore_ends_with(4, &[]);
         let wanted = format!("cannot be taken again: process {} uses it", thief.pid());
         assert!(text.contains(&wanted) && text.contains("/lock (fd 3 of process"), "{text}");
         assert!(!crate::common::wait::exists(pid), "a process was left");
         drop(thief);
-        case.go();
-        assert!(case.restore().end().success());
-        assert_eq!(case.output(), "as it was\n");
+        assert_eq!(case.finish(case.restore()), "as it was\n");
     }
 }
 

@@ -1,7 +1,7 @@
 //! Pipes and FIFOs.
 
 use super::open_files::{prepared, survives, survives_as_tree};
-use crate::harness::{Case, can_run, run};
+use crate::harness::{Case, can_run};
 use std::fs;
 
 /// Pipes whose packets must keep their boundaries, with sizes of their own, and with several readers and writers that
@@ -121,7 +121,7 @@ fn fifos_in_every_mode() {
 
 #[test]
 fn a_fifo_to_somebody_else() {
-    if !can_run("a_fifo_to_somebody_else") {
+    if !can_run() {
         return;
     }
     let case = Case::new();
@@ -129,22 +129,17 @@ fn a_fifo_to_somebody_else() {
     nix::unistd::mkfifo(&fifo, nix::sys::stat::Mode::S_IRWXU).expect("a FIFO");
     let program = "f = os.open('fifo', os.O_RDONLY | os.O_NONBLOCK)\npause()";
     let mut running = prepared(&case, program);
-    let (pid, image) = (running.pid().to_string(), case.path("img"));
-    let image = image.to_str().expect("UTF-8");
     let other = fs::OpenOptions::new().read(true).write(true).open(&fifo).expect("opens");
-    case.refuses(&pid, &[], "/fifo, whose other end is elsewhere");
+    case.refuses(running.pid(), &[], "/fifo, whose other end is elsewhere");
     // Nobody else has the FIFO open when the process is saved, and somebody has it when it is to be restored.
     drop(other);
     case.dump(&mut running);
     let mut other = fs::OpenOptions::new().read(true).write(true).open(&fifo).expect("opens");
     std::io::Write::write_all(&mut other, b"not ours").expect("writes");
-    let done = run(&["restore", image]);
-    let text = String::from_utf8_lossy(&done.stderr);
-    assert_eq!(done.status.code(), Some(4), "{text}");
+    let text = case.restore_ends_with(4, &[]);
     assert!(text.contains("somebody else has written to the FIFO"), "{text}");
     drop(other);
     fs::remove_file(&fifo).expect("removes");
-    let done = run(&["restore", image]);
-    let text = String::from_utf8_lossy(&done.stderr);
-    assert!(done.status.code() == Some(4) && text.contains("is not there any more"), "{text}");
+    let text = case.restore_ends_with(4, &[]);
+    assert!(text.contains("is not there any more"), "{text}");
 }

@@ -1,7 +1,7 @@
 //! Pseudo-terminals with both sides in the tree: everything that programs see of them, and real programs.
 
 use super::open_files::{prepared, survives, survives_as_tree};
-use crate::harness::{Case, can_run, installed, own_terminals, run};
+use crate::harness::{Case, can_run, installed, own_terminals};
 use std::fs::File;
 use std::time::Duration;
 
@@ -36,7 +36,7 @@ pause()
 for n, (new, old) in enumerate(zip(look(), before)): check(f"part {n}", new, old)
 check("events", [events(fd) for fd in (m, s, raw_m, raw_s, half_m, half_s, gone_m)], watched)
 check("lines", [os.read(s, 100), os.read(s, 100)], [b"one\n", b"two"])
-os.write(m, b"X%ne\r"); time.sleep(0.05)
+os.write(m, b"X%ne\r"); select.select([again], [], [], 60)
 check("the rest of the line", os.read(again, 100), b"half a line\n")
 check("output", os.read(m, 100), b"out\r\n")
 check("raw", (os.read(raw_s, 1000), os.read(raw_m, 1000)), (bytes(range(256)), b"\x00\n\xff"))
@@ -127,7 +127,7 @@ check("the end of script", p.wait(), 0)
 
 #[test]
 fn a_shell_inside_script() {
-    if installed("script", "script") && installed("script", "bash") {
+    if installed("script") && installed("bash") {
         own_terminals();
         survives_as_tree(SCRIPT);
     }
@@ -165,7 +165,7 @@ check("the client", os.waitpid(pid, 0)[1] >> 8 in (0, 1), True)
 
 #[test]
 fn tmux_with_client_and_shells() {
-    if installed("tmux", "tmux") {
+    if installed("tmux") {
         own_terminals();
         survives_as_tree(TMUX);
     }
@@ -206,8 +206,7 @@ fn terminals_that_were_left() {
 /// terminal's.
 #[test]
 fn a_terminal_of_others() {
-    let test = "a_terminal_of_others";
-    if !can_run(test) || !installed(test, "python3") {
+    if !can_run() || !installed("python3") {
         return;
     }
     own_terminals();
@@ -215,18 +214,14 @@ fn a_terminal_of_others() {
     let name = nix::unistd::ttyname(&pair.slave).expect("its name");
     let case = Case::new();
     let running = prepared(&case, &format!("f = os.open({name:?}, os.O_RDWR | os.O_NOCTTY)\npause()"));
-    let image = case.path("img");
-    let done = run(&["dump", &running.pid().to_string(), "--to", image.to_str().expect("UTF-8")]);
-    let text = String::from_utf8_lossy(&done.stderr);
     let words = format!("the terminal {}, whose other side belongs to another process", name.display());
-    assert!(done.status.code() == Some(4) && text.contains(&words), "{text}");
+    case.refuses(running.pid(), &[], &words);
 }
 
 /// A terminal must keep its number, by which its programs know it.
 #[test]
 fn a_number_that_others_have_is_waited_for_and_refused() {
-    let test = "a_number_that_others_have_is_waited_for_and_refused";
-    if !can_run(test) || !installed(test, "python3") {
+    if !can_run() || !installed("python3") {
         return;
     }
     own_terminals();
@@ -240,10 +235,8 @@ fn a_number_that_others_have_is_waited_for_and_refused() {
     assert!(!case.restore().end().success());
     assert!(case.output().contains("/dev/pts/0 is in use by others"), "{}", case.output());
     // A number that another restore has is taken for no more than a moment, so it is waited for.
-    let mut restored = case.restore();
+    let restored = case.restore();
     std::thread::sleep(Duration::from_millis(50));
     drop(others);
-    case.go();
-    assert!(restored.end().success(), "{}", case.output());
-    assert_eq!(case.output(), "as it was\n");
+    assert_eq!(case.finish(restored), "as it was\n");
 }

@@ -1,12 +1,12 @@
 //! The io_urings of event loops.
 
 use super::open_files::{prepared, survives_as_tree};
-use crate::harness::{Case, can_run, run};
+use crate::harness::{Case, can_run, skip_this};
 
 const RING: &str = include_str!("../../../../tests/programs/uring.py");
 
-fn has_rings(test: &str) -> bool {
-    linux::uring::Layout::here().inspect_err(|_| skips::skip(test, "io_uring is turned off")).is_ok()
+fn has_rings() -> bool {
+    linux::uring::Layout::here().inspect_err(|_| skip_this("io_uring is turned off")).is_ok()
 }
 
 /// The child takes a request that its parent has prepared, so they have one ring.
@@ -24,7 +24,7 @@ for ring in rings + [unused, shared]: ring.work(600).end_watch()
 
 #[test]
 fn rings_of_event_loops() {
-    if has_rings("rings_of_event_loops") {
+    if has_rings() {
         survives_as_tree(&format!("{RING}{LOOPS}"));
     }
 }
@@ -41,14 +41,14 @@ other.work(3)
 
 #[test]
 fn the_thread_of_a_ring_has_the_rights_of_its_process() {
-    if has_rings("the_thread_of_a_ring_has_the_rights_of_its_process") {
+    if has_rings() {
         survives_as_tree(&format!("{RING}{POLLED}"));
     }
 }
 
 #[test]
 fn other_rings_are_refused() {
-    if !can_run("other_rings_are_refused") || !has_rings("other_rings_are_refused") {
+    if !can_run() || !has_rings() {
         return;
     }
     for (program, words) in [
@@ -61,12 +61,7 @@ fn other_rings_are_refused() {
     ] {
         let case = Case::new();
         let running = prepared(&case, &format!("{RING}{program}\npause()"));
-        let done =
-            run(&["dump", &running.pid().to_string(), "--to", case.path("img").to_str().expect("UTF-8")]);
-        let said = String::from_utf8_lossy(&done.stderr);
-        assert!(
-            !done.status.success() && said.contains(&format!("an io_uring {words}")),
-            "{program}: {said}"
-        );
+        let (code, said) = case.try_save(running.pid(), &[]);
+        assert!(code != Some(0) && said.contains(&format!("an io_uring {words}")), "{program}: {said}");
     }
 }

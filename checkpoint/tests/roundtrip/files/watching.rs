@@ -295,7 +295,7 @@ fn files_of_proc_and_places() {
 
 #[test]
 fn what_is_not_carried_is_named() {
-    if !can_run("what_is_not_carried_is_named") {
+    if !can_run() {
         return;
     }
     for (program, words) in [
@@ -360,14 +360,12 @@ while len(found) < 4:
         wd, mask, _, length = struct.unpack('iIII', data[:16]); data = data[16 + length:]
         found.add((wd, mask))
 check('told', found, {(wd, mask) for wd in ids[1:] for mask in (0x400, 0x8000)})";
-    if !can_run("a_watched_file_that_is_gone") {
+    if !can_run() {
         return;
     }
     let case = Case::new();
     let mut running = prepared(&case, program);
     case.dump(&mut running);
     fs::remove_file(case.path("x")).and_then(|()| fs::remove_dir(case.path("d/e"))).expect("removes");
-    case.go();
-    assert!(case.restore().end().success(), "{}", case.output());
-    assert_eq!(case.output(), "as it was\n");
+    assert_eq!(case.finish(case.restore()), "as it was\n");
 }

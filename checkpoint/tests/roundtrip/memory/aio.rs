@@ -1,8 +1,8 @@
 //! Asynchronous I/O contexts (io_setup(2)): they are saved with the events that nobody has taken, and only if no
 //! request is in flight.
 
-use crate::common::wait::exists;
-use crate::harness::{Case, Running, can_run, descendants, migckpt, run};
+use crate::common::wait::until;
+use crate::harness::{Case, can_run, descendants, migckpt};
 use crate::victims::{survives_saved, survives_times};
 use checkpoint::image::{Backing, ContextImage, ProcessImage, Vma};
 use checkpoint::inspect::{Rules, inspect};
@@ -12,24 +12,10 @@ use std::process::Stdio;
 use std::time::{Duration, Instant};
 
 /// Saves a process without ending it. An error holds the text of a refusal.
-fn left_running(case: &Case, pid: i32, more: &[&str]) -> Result<(), String> {
-    let image = case.path("img");
-    let arguments = ["dump", &pid.to_string(), "--leave-running", "--to", image.to_str().expect("UTF-8")];
-    let done = run(&[&arguments, more].concat());
-    let said = String::from_utf8_lossy(&done.stderr).into_owned();
-    assert!(
-        matches!(done.status.code(), Some(0 | 4)) && !said.contains("panicked"),
-        "{}: {said}",
-        done.status
-    );
-    if done.status.success() { Ok(()) } else { Err(said) }
-}
-
-fn ends_well(case: &Case, mut running: Running, name: &str) {
-    case.go();
-    let status = running.end();
-    let output = case.output();
-    assert!(status.success() && output.contains(&format!("PASS {name}")), "{status}: {output}");
+fn left_running(case: &Case, pid: i32) -> Result<(), String> {
+    let (code, said) = case.try_save(pid, &["--leave-running"]);
+    assert!(matches!(code, Some(0 | 4)) && !said.contains("panicked"), "{code:?}: {said}");
+    if code == Some(0) { Ok(()) } else { Err(said) }
 }
 
 #[test]
@@ -46,7 +32,7 @@ fn contexts_of_a_family() {
 /// is room.
 #[test]
 fn a_look_at_contexts_leaves_no_trace() {
-    if !can_run("a_look_at_contexts_leaves_no_trace") {
+    if !can_run() {
         return;
     }
     let case = Case::new();
@@ -57,66 +43,68 @@ fn a_look_at_contexts_leaves_no_trace() {
     };
     let before = allowed();
     for _ in 0..20 {
-        assert_eq!(left_running(&case, running.pid(), &[]), Ok(()));
+        assert_eq!(left_running(&case, running.pid()), Ok(()));
     }
     assert_eq!(allowed(), before);
-    ends_well(&case, running, "aio");
+    case.passes(running, "aio");
 }
 
 /// Requests that are in flight when the process is stopped are finished before it is saved.
 #[test]
 fn direct_requests_under_way() {
-    if !can_run("direct_requests_under_way") {
+    if !can_run() {
         return;
     }
     let case = Case::new();
     let running = case.start_victim("aio-busy");
     for _ in 0..20 {
-        assert_eq!(left_running(&case, running.pid(), &[]), Ok(()));
+        assert_eq!(left_running(&case, running.pid()), Ok(()));
     }
-    ends_well(&case, running, "aio-busy");
+    case.passes(running, "aio-busy");
     survives_times("aio-busy", 3);
 }
 
 /// Whether a poll of an eventfd stays in flight through a dump.
-fn can_poll(test: &str) -> bool {
+fn can_poll() -> bool {
     if linux::kernel::version() < (6, 5) {
         skips::skip_this("before Linux 6.5 a dump wakes whoever polls an eventfd");
         return false;
     }
-    can_run(test)
+    can_run()
 }
 
 #[test]
 fn requests_in_flight() {
-    if !can_poll("requests_in_flight") {
+    if !can_poll() {
         return;
     }
     let case = Case::new();
     let running = case.start_victim("aio-in-flight");
     for _ in 0..2 {
-        let said = left_running(&case, running.pid(), &[]).expect_err("one is in flight");
+        let said = left_running(&case, running.pid()).expect_err("one is in flight");
         let named = "an asynchronous I/O context with requests in flight (1 or less)";
         assert!(said.contains(named) && said.contains("it runs on as before"), "{said}");
     }
     case.go();
     case.await_file("idle");
-    assert_eq!(left_running(&case, running.pid(), &[]), Ok(()));
+    assert_eq!(left_running(&case, running.pid()), Ok(()));
     fs::write(case.path("end"), b"").expect("lets it end");
-    ends_well(&case, running, "aio-in-flight");
+    case.passes(running, "aio-in-flight");
 }
 
 /// The thread's call would end with EINTR, so the process is not stopped.
 #[test]
 fn a_request_that_is_being_submitted() {
-    if !can_run("a_request_that_is_being_submitted") {
+    if !can_run() {
         return;
     }
     let case = Case::new();
     let running = case.start_victim("aio-submitting");
-    let said = left_running(&case, running.pid(), &[]).expect_err("a thread waits");
+    let submits = |tid: i32| linux::proc::waits_in(tid, &[libc::SYS_io_submit]);
+    until("the call", || linux::proc::tids(running.pid()).expect("threads").into_iter().any(submits));
+    let said = left_running(&case, running.pid()).expect_err("a thread waits");
     assert!(said.contains("waits in io_submit(2)") && said.contains("it was not stopped"), "{said}");
-    ends_well(&case, running, "aio-submitting");
+    case.passes(running, "aio-submitting");
 }
 
 /// The header of `struct aio_ring` up to the events, from the first ring of a process.
@@ -133,7 +121,7 @@ fn ends(pid: i32) -> [u8; 16] {
 /// The dump is killed while it waits for requests in flight, when the ring is full of other requests.
 #[test]
 fn whoever_looks_at_contexts_is_killed() {
-    if !can_poll("whoever_looks_at_contexts_is_killed") {
+    if !can_poll() {
         return;
     }
     let case = Case::new();
@@ -164,14 +152,14 @@ fn whoever_looks_at_contexts_is_killed() {
         assert_eq!(state(), before);
     }
     fs::write(case.path("end"), b"").expect("lets it end");
-    ends_well(&case, running, "aio-in-flight");
+    case.passes(running, "aio-in-flight");
 }
 
 /// A guest's files are at home, so its contexts cannot be carried. A child's mapping belongs to no context without its
 /// parent.
 #[test]
 fn contexts_that_cannot_be_carried() {
-    if !can_run("contexts_that_cannot_be_carried") {
+    if !can_run() {
         return;
     }
     let case = Case::new();
@@ -182,10 +170,10 @@ fn contexts_that_cannot_be_carried() {
     // The child has its own ring, and its parent's if the kernel lets a child inherit that.
     let maps = fs::read_to_string(format!("/proc/{child}/maps")).expect("maps");
     if maps.lines().filter(|line| line.ends_with("[aio] (deleted)")).count() > 1 {
-        let said = left_running(&case, child, &[]).expect_err("its parent's ring");
+        let said = left_running(&case, child).expect_err("its parent's ring");
         assert!(said.contains("the ring of an asynchronous I/O context of another process"), "{said}");
     }
-    ends_well(&case, running, "aio-family");
+    case.passes(running, "aio-family");
 }
 
 type Lie = fn(&mut ProcessImage);
@@ -232,7 +220,7 @@ fn lengthen(image: &mut ProcessImage, length: u64) {
 
 #[test]
 fn contexts_that_lie() {
-    if !can_run("contexts_that_lie") {
+    if !can_run() {
         return;
     }
     let case = Case::new();
@@ -243,17 +231,12 @@ fn contexts_that_lie() {
     let in_use = || fs::read_to_string("/proc/sys/fs/aio-nr").expect("told");
     for (what, lie) in LIES {
         case.rewrite("img", "lie", |images| lie(&mut images[0]));
-        let done = run(&["restore", "--dry-run", case.path("lie").to_str().expect("UTF-8")]);
-        let said = String::from_utf8_lossy(&done.stderr).into_owned();
-        assert!(matches!(done.status.code(), Some(1 | 4)), "{what}: {}: {said}", done.status);
-        assert!(said.contains("why:") && !said.contains("panicked"), "{what}: {said}");
-        assert!(!exists(pid), "{what}: a process is left: {said}");
-        println!("{what}: {said}");
+        case.rejects("lie", pid, what);
     }
     // The kernel frees a context some time after its process (free_ioctx).
     let deadline = Instant::now() + Duration::from_secs(10);
     while in_use().trim() != "0" && Instant::now() < deadline {
         std::thread::sleep(Duration::from_millis(20));
     }
-    ends_well(&case, case.restore(), "aio");
+    case.passes(case.restore(), "aio");
 }

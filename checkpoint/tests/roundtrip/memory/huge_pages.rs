@@ -1,8 +1,7 @@
 //! Explicit huge pages (hugetlb). The pages are counted: a hole takes none, processes that shared pages get no second
 //! copy, and a failure gives all pages back.
 
-use crate::common::wait::exists;
-use crate::harness::{Case, can_run, descendants, run};
+use crate::harness::{Case, can_run, descendants};
 use crate::huge_pool::Pool;
 use crate::victims::survives_saved;
 use checkpoint::image::objects::{ObjectImage, ObjectKind};
@@ -14,11 +13,10 @@ const KILOBYTES: u64 = 2048;
 
 #[test]
 fn huge_pages() {
-    let test = "huge_pages";
-    if !can_run(test) {
+    if !can_run() {
         return;
     }
-    if let Some(pool) = Pool::reserve(test, KILOBYTES, 17) {
+    if let Some(pool) = Pool::reserve(KILOBYTES, 17) {
         survives_saved("huge-pages", 3, &[]);
         pool.await_free(17);
     }
@@ -26,12 +24,11 @@ fn huge_pages() {
 
 #[test]
 fn huge_pages_of_a_family() {
-    let test = "huge_pages_of_a_family";
-    if !can_run(test) {
+    if !can_run() {
         return;
     }
     // With one more copied page, there would not be enough.
-    if let Some(pool) = Pool::reserve(test, KILOBYTES, 15) {
+    if let Some(pool) = Pool::reserve(KILOBYTES, 15) {
         survives_saved("huge-family", 3, &["--tree"]);
         pool.await_free(15);
     }
@@ -39,11 +36,10 @@ fn huge_pages_of_a_family() {
 
 #[test]
 fn huge_pages_of_a_gibibyte() {
-    let test = "huge_pages_of_a_gibibyte";
-    if !can_run(test) {
+    if !can_run() {
         return;
     }
-    if let Some(pool) = Pool::reserve(test, 1 << 20, 1) {
+    if let Some(pool) = Pool::reserve(1 << 20, 1) {
         survives_saved("huge-gigabyte", 2, &[]);
         pool.await_free(1);
     }
@@ -56,71 +52,50 @@ fn saved(case: &Case, name: &str) -> i32 {
     running.pid()
 }
 
-/// Runs a restore that must fail and leave nothing behind. Gives its error.
-fn refused(case: &Case, image: &str, pid: i32, what: &str) -> String {
-    let path = case.path(image);
-    let done = run(&["restore", "--dry-run", path.to_str().expect("UTF-8")]);
-    let said = String::from_utf8_lossy(&done.stderr).into_owned();
-    assert!(matches!(done.status.code(), Some(1 | 4)), "{what}: {}: {said}", done.status);
-    assert!(said.contains("why:") && !said.contains("panicked"), "{what}: {said}");
-    assert!(!exists(pid), "{what}: a process is left: {said}");
-    said
-}
-
-fn goes_on(case: &Case, name: &str) {
-    let mut restored = case.restore();
-    case.go();
-    assert!(restored.end().success(), "{}", case.output());
-    assert!(case.output().contains(&format!("PASS {name}")), "{}", case.output());
-}
-
 #[test]
 fn too_few_huge_pages() {
-    let test = "too_few_huge_pages";
-    if !can_run(test) {
+    if !can_run() {
         return;
     }
-    let Some(pool) = Pool::reserve(test, KILOBYTES, 17) else { return };
+    let Some(pool) = Pool::reserve(KILOBYTES, 17) else { return };
     let case = Case::new();
     let pid = saved(&case, "huge-pages");
     pool.await_free(17);
     // The pages run out before anything is made, where an object is filled, and where it is mapped.
     for free in [0, 9, 15, 16] {
         pool.set_free(free);
-        let said = refused(&case, "img", pid, &format!("with {free}"));
+        let said = case.rejects("img", pid, &format!("with {free}"));
         assert!(said.contains("huge pages of 2 MiB") && said.contains("vm.nr_hugepages"), "{free}: {said}");
         pool.await_free(free);
     }
     pool.set_free(17);
-    goes_on(&case, "huge-pages");
+    case.passes(case.restore(), "huge-pages");
     // Pages without a reservation are missed only when they are filled.
     let case = Case::new();
     let pid = saved(&case, "huge-unreserved");
     pool.set_free(2);
-    let said = refused(&case, "img", pid, "unreserved");
+    let said = case.rejects("img", pid, "unreserved");
     assert!(said.contains("more huge pages of 2 MiB than it gets"), "{said}");
     pool.await_free(2);
     pool.set_free(3);
-    goes_on(&case, "huge-unreserved");
+    case.passes(case.restore(), "huge-unreserved");
     pool.await_free(3);
 }
 
 /// A dump takes none of the free pages: neither for a hole, nor for pages that parents and children share.
 #[test]
 fn a_dump_makes_no_huge_pages() {
-    let test = "a_dump_makes_no_huge_pages";
-    if !can_run(test) {
+    if !can_run() {
         return;
     }
     for (name, pages) in [("huge-pages", 17), ("huge-family", 15)] {
-        let Some(pool) = Pool::reserve(test, KILOBYTES, pages + 4) else { return };
+        let Some(pool) = Pool::reserve(KILOBYTES, pages + 4) else { return };
         let case = Case::new();
-        let mut running = case.start_victim(name);
+        let running = case.start_victim(name);
         let free = pool.free();
         case.save(running.pid(), &["--leave-running", "--tree"]);
         assert_eq!(pool.free(), free, "{name}");
-        case.go();
-        assert!(running.end().success(), "{}", case.output());
+        case.passes(running, name);
         pool.await_free(pages + 4);
     }
 }
@@ -128,11 +103,10 @@ fn a_dump_makes_no_huge_pages() {
 /// Huge pages are named as blockers of a move to another node, and of a dump without the processes that share them.
 #[test]
 fn huge_pages_that_cannot_be_carried() {
-    let test = "huge_pages_that_cannot_be_carried";
-    if !can_run(test) {
+    if !can_run() {
         return;
     }
-    let Some(pool) = Pool::reserve(test, KILOBYTES, 15) else { return };
+    let Some(pool) = Pool::reserve(KILOBYTES, 15) else { return };
     let case = Case::new();
     let running = case.start_victim("huge-family");
     let named = |pid: i32, rules: Rules, what: &str| {
@@ -186,11 +160,10 @@ const LIES_OF_OBJECTS: [(&str, LieOfObject); 7] = [
 
 #[test]
 fn huge_pages_that_lie() {
-    let test = "huge_pages_that_lie";
-    if !can_run(test) {
+    if !can_run() {
         return;
     }
-    let Some(pool) = Pool::reserve(test, KILOBYTES, 17) else { return };
+    let Some(pool) = Pool::reserve(KILOBYTES, 17) else { return };
     let case = Case::new();
     let pid = saved(&case, "huge-pages");
     fs::create_dir(case.path("lie")).expect("made");
@@ -198,7 +171,7 @@ fn huge_pages_that_lie() {
     for (what, lie) in LIES {
         let private = |vma: &Vma| vma.is_huge() && vma.backing == Backing::Anon;
         case.rewrite("img", "lie", |images| lie(first(images, private)));
-        refused(&case, "lie", pid, what);
+        case.rejects("lie", pid, what);
         pool.await_free(17);
     }
     let enormous = |images: &mut Vec<ProcessImage>| {
@@ -208,7 +181,7 @@ fn huge_pages_that_lie() {
         images[0].mm.vmas.retain(|other| other.is_huge() && other.end == 1 << 44);
     };
     case.rewrite("img", "lie", enormous);
-    refused(&case, "lie", pid, "more than there is");
+    case.rejects("lie", pid, "more than there is");
     for (what, lie) in LIES_OF_OBJECTS {
         case.rewrite_with(
             "img",
@@ -220,9 +193,9 @@ fn huge_pages_that_lie() {
                 }
             },
         );
-        refused(&case, "lie", pid, what);
+        case.rejects("lie", pid, what);
         pool.await_free(17);
     }
-    goes_on(&case, "huge-pages");
+    case.passes(case.restore(), "huge-pages");
     pool.await_free(17);
 }

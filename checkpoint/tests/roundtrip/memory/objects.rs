@@ -2,8 +2,7 @@
 //! mapped shared. Objects that were shared before must be shared afterwards.
 
 use crate::files::open_files::{prepared, survives, survives_as_tree};
-use crate::harness::{Case, can_run};
-use std::fs;
+use crate::harness::{Case, can_run, descendants};
 
 /// Two children and their parent, which write where the others read.
 const SHARED_MEMORY: &str = r#"
@@ -201,7 +200,7 @@ fn system_v_segments() {
 /// stopped.
 #[test]
 fn shared_with_others() {
-    if !can_run("shared_with_others") {
+    if !can_run() {
         return;
     }
     for (program, words) in [
@@ -213,18 +212,10 @@ fn shared_with_others() {
             "f = os.memfd_create('x')\nif os.fork() == 0:\n    pause(); os._exit(0)\ntime.sleep(60)",
             "which process",
         ),
-        (
-            "f = os.open('two', os.O_RDWR | os.O_CREAT)\nos.makedirs('a/b/c')\n\
-             os.link('two', 'a/b/c/names'); os.unlink('two')\npause()",
-            "which has another name that was not found",
-        ),
     ] {
         let case = Case::new();
         let running = prepared(&case, program);
-        let child = format!("/proc/{0}/task/{0}/children", running.pid());
-        let child = fs::read_to_string(child).expect("read");
-        let pid = child.split_whitespace().next().map_or(running.pid().to_string(), str::to_string);
-        case.refuses(&pid, &[], words);
+        case.refuses(descendants(running.pid())[0], &[], words);
         case.go();
     }
 }

@@ -1,7 +1,7 @@
 //! Memory that does not belong to one process alone: it is shared between processes of a tree, or with a file.
 
 use crate::files::open_files::{survives, survives_as_tree};
-use crate::harness::{PROGRAMS, skip};
+use crate::harness::{PROGRAMS, skip_this};
 use std::process::{Command, Stdio};
 
 /// Python helpers. `address` gives the address of an mmap object. `shown` gives what the kernel shows of mappings with
@@ -175,7 +175,7 @@ check("shared", shared[0:6], b"shared")
 #[test]
 fn droppable_and_advised() {
     let probe = "import mmap, sys\nmmap.mmap(-1, 4096, flags=0x08 | mmap.MAP_ANONYMOUS)";
-    if needs("droppable memory", "MAP_DROPPABLE (Linux 6.11)", probe) {
+    if needs("MAP_DROPPABLE (Linux 6.11)", probe) {
         survives(&with_memory(ADVISED));
     }
 }
@@ -211,7 +211,7 @@ whole[0:1] = b"W"
 fn sealed() {
     let probe = "import ctypes, sys; libc = ctypes.CDLL(None, use_errno=True)\n\
                  sys.exit(0 if libc.syscall(ctypes.c_long(462), ctypes.c_void_p(0), ctypes.c_size_t(0), ctypes.c_ulong(0)) == 0 else 1)";
-    if needs("sealed memory", "mseal (Linux 6.10)", probe) {
+    if needs("mseal (Linux 6.10)", probe) {
         survives(&with_memory(SEALED));
     }
 }
@@ -259,12 +259,12 @@ fn sparse_terabytes() {
 }
 
 /// Whether Python can run `probe` here. Records the test as skipped if it cannot.
-fn needs(test: &str, what: &str, probe: &str) -> bool {
+fn needs(what: &str, probe: &str) -> bool {
     let done =
         Command::new("python3").env("PATH", PROGRAMS).args(["-c", probe]).stderr(Stdio::null()).status();
     let can = done.is_ok_and(|status| status.success());
     if !can {
-        skip(test, &format!("needs python3 and {what}"));
+        skip_this(&format!("needs python3 and {what}"));
     }
     can
 }

@@ -1,7 +1,7 @@
 //! Images of a kernel with another vDSO.
 
 use crate::common::wait::{comes_true, exists};
-use crate::harness::{Case, Running, can_run, installed, run};
+use crate::harness::{Case, Running, can_run, installed};
 use checkpoint::image::{Backing, ProcessImage};
 use checkpoint::restore::HomeVdso;
 use linux::proc::elf::functions;
@@ -61,7 +61,7 @@ fn saved(case: &Case) -> Running {
 /// An image that is restored twice as if on another kernel each time, and once on the same kernel.
 #[test]
 fn an_image_of_another_kernel() {
-    if !can_run("an_image_of_another_kernel") {
+    if !can_run() {
         return;
     }
     let case = Case::new();
@@ -95,15 +95,13 @@ fn an_image_of_another_kernel() {
         }
         running = Some(restored);
     }
-    case.go();
-    let status = running.expect("restored").end();
-    assert!(status.success() && case.output().contains("PASS clocks"), "{status}: {}", case.output());
+    case.passes(running.expect("restored"), "clocks");
 }
 
 /// A guest that has a copy of its vDSO while it is on another kernel, and gets its own vDSO back at home.
 #[test]
 fn a_guest_of_another_kernel_goes_home() {
-    if !can_run("a_guest_of_another_kernel_goes_home") {
+    if !can_run() {
         return;
     }
     let case = Case::new();
@@ -138,7 +136,7 @@ fn a_guest_of_another_kernel_goes_home() {
 
 #[test]
 fn a_tree_of_another_kernel() {
-    if !can_run("a_tree_of_another_kernel") {
+    if !can_run() {
         return;
     }
     let case = Case::new();
@@ -165,30 +163,23 @@ fn a_tree_of_another_kernel() {
         make_another(image);
     });
     assert_eq!(all_have_one.get(), 2);
-    let mut restored = case.restore();
+    let restored = case.restore();
     case.await_restored(pid);
-
-    case.go();
-    let status = restored.end();
-    assert!(status.success() && case.output().contains("PASS tree"), "{status}: {}", case.output());
+    case.passes(restored, "tree");
 }
 
 #[test]
 fn what_cannot_be_led_to_this_kernels() {
-    if !can_run("what_cannot_be_led_to_this_kernels") {
+    if !can_run() {
         return;
     }
     let case = Case::new();
     let pid = saved(&case).pid();
-    let image = case.path("img");
-    let image = image.to_str().expect("UTF-8");
     let whole = fs::read(case.path("img/process.img")).expect("an image");
     let refused = |change: fn(&mut ProcessImage), wanted: &str| {
         fs::write(case.path("img/process.img"), &whole).expect("written");
         case.change(change);
-        let output = run(&["restore", image, "--dry-run"]);
-        let said = String::from_utf8_lossy(&output.stderr);
-        assert_eq!(output.status.code(), Some(4), "{said}");
+        let said = case.restore_ends_with(4, &["--dry-run"]);
         assert!(said.contains(wanted) && !exists(pid), "{said}");
     };
     let stands_in_it = |image: &mut ProcessImage| {
@@ -203,7 +194,7 @@ fn what_cannot_be_led_to_this_kernels() {
     refused(crowded, "cannot be led to this kernel's");
     fs::write(case.path("img/process.img"), &whole).expect("written");
     case.go();
-    assert_eq!(run(&["restore", image]).status.code(), Some(0));
+    case.restore_ends_with(0, &[]);
 }
 
 /// A program that unmaps its vDSO. It reads no clock from then on, since that would be a call of a function that is
@@ -218,8 +209,7 @@ print "it goes on\n";
 
 #[test]
 fn a_process_without_one() {
-    let test = "a_process_without_one";
-    if !can_run(test) || !installed(test, "perl") {
+    if !can_run() || !installed("perl") {
         return;
     }
     let case = Case::new();
@@ -227,18 +217,14 @@ fn a_process_without_one() {
     case.await_ready(running.pid());
     let pid = running.pid();
     case.dump(&mut running);
-    let mut running = case.restore();
+    let restored = case.restore();
     case.await_restored(pid);
-    case.go();
-    let status = running.end();
-    assert!(status.success(), "{status}: {}", case.output());
-    assert_eq!(case.output(), "it goes on\n");
+    assert_eq!(case.finish(restored), "it goes on\n");
 }
 
 #[test]
 fn a_handler_that_waits_above_the_vdso_is_refused_by_another_kernel() {
-    let test = "a_handler_that_waits_above_the_vdso_is_refused_by_another_kernel";
-    if !can_run(test) || !installed(test, "cc") {
+    if !can_run() || !installed("cc") {
         return;
     }
     let case = Case::new();
@@ -251,7 +237,6 @@ fn a_handler_that_waits_above_the_vdso_is_refused_by_another_kernel() {
     case.await_ready(running.pid());
     case.dump(&mut running);
     case.change(make_another);
-    let output = run(&["restore", case.path("img").to_str().expect("UTF-8"), "--dry-run"]);
-    let said = String::from_utf8_lossy(&output.stderr);
+    let (_, said) = case.try_restore(&["--dry-run"]);
     assert!(said.contains("stands in it"), "{said}");
 }

@@ -2,7 +2,7 @@
 
 use super::SOCKETS;
 use crate::files::open_files::{prepared, survives, survives_as_tree};
-use crate::harness::{Case, can_run, installed, run};
+use crate::harness::{Case, can_run, installed};
 use nix::sched::{CloneFlags, unshare};
 use std::process::Command;
 
@@ -398,17 +398,16 @@ fn connecting() {
 /// as long each time.
 #[test]
 fn connections_go_on_after_a_dump() {
-    if !can_run("connections_go_on_after_a_dump") || !installed("connections_go_on_after_a_dump", "python3") {
+    if !can_run() || !installed("python3") {
         return;
     }
     let case = Case::new();
-    let mut running = prepared(&case, &program(CONNECTIONS));
+    let running = prepared(&case, &program(CONNECTIONS));
     let pid = running.pid().to_string();
     for _ in 0..5 {
         case.save(&pid, &["--leave-running"]);
     }
-    case.go();
-    assert_eq!((running.end().success(), case.output()), (true, "as it was\n".into()));
+    assert_eq!(case.finish(running), "as it was\n");
 }
 
 /// Options that had other values when the sockets were bound.
@@ -458,8 +457,7 @@ k = socket.socket(); k.connect(l.getsockname()); s, _ = l.accept(); k.send(b"wit
 
 #[test]
 fn an_address_that_the_machine_has_lost() {
-    let test = "an_address_that_the_machine_has_lost";
-    if !can_run(test) || !installed(test, "ip") {
+    if !can_run() || !installed("ip") {
         return;
     }
     own_network();
@@ -474,8 +472,7 @@ w = socket.socket(AF_INET, SOCK_DGRAM); w.sendto(b'x', u.getsockname()); u.setti
 
 #[test]
 fn an_address_that_is_gone_when_it_comes_back() {
-    let test = "an_address_that_is_gone_when_it_comes_back";
-    if !can_run(test) || !installed(test, "ip") {
+    if !can_run() || !installed("ip") {
         return;
     }
     own_network();
@@ -490,15 +487,13 @@ fn an_address_that_is_gone_when_it_comes_back() {
     assert!(!case.restore().end().success());
     assert!(case.output().contains("the address 10.77.0.1 of one of its"), "{}", case.output());
     assert!(ip("add").success());
-    case.go();
-    assert!(case.restore().end().success(), "{}", case.output());
-    assert_eq!(case.output(), "as it was\n");
+    assert_eq!(case.finish(case.restore()), "as it was\n");
 }
 
 /// An address that another process has taken by the time of the restore.
 #[test]
 fn a_taken_address() {
-    if !can_run("a_taken_address") || !installed("a_taken_address", "python3") {
+    if !can_run() || !installed("python3") {
         return;
     }
     let case = Case::new();
@@ -506,19 +501,14 @@ fn a_taken_address() {
     // listener.
     let program = "l = socket.socket(); l.bind(('127.0.77.1', 0)); l.listen(); print(l.getsockname()[1], flush=True)\npause()";
     let mut running = prepared(&case, &format!("{SOCKETS}{program}"));
-    let pid = running.pid().to_string();
-    case.save(&pid, &[]);
-    running.end();
+    case.dump(&mut running);
     let address = format!("127.0.77.1:{}", case.output().trim());
     let other = std::net::TcpListener::bind(&address).expect("the address is free");
-    let done = run(&["restore", case.path("img").to_str().expect("UTF-8")]);
+    let (_, said) = case.try_restore(&[]);
     drop(other);
-    let said = String::from_utf8_lossy(&done.stderr);
     assert!(
         said.contains(&format!("the TCP address {address} of one of its sockets is taken by process")),
         "{said}"
     );
-    case.go();
-    let mut restored = case.restore();
-    assert!(restored.end().success());
+    case.finish(case.restore());
 }

@@ -2,39 +2,33 @@
 //! of TCP end, or are kept.
 
 use super::SOCKETS;
-use crate::common::wait::{exists, until};
+use crate::common::wait::{LIMIT, exists, until};
 use crate::files::open_files::prepared;
-use crate::harness::{Case, Running, can_run, installed, run};
+use crate::harness::{Case, Running, can_run, installed};
 use std::fs;
 use std::io::{ErrorKind, Read, Write};
 use std::net::{TcpListener, TcpStream, UdpSocket};
 use std::os::linux::net::SocketAddrExt;
 use std::os::unix::net::{SocketAddr, UnixDatagram, UnixListener};
-use std::time::Duration;
 
 /// Starts a Python program, and waits until it has reached `pause`. `None`: the test cannot run here.
 fn started(case: &Case, program: &str) -> Option<Running> {
-    let name = std::thread::current().name().unwrap_or("others").to_string();
-    (can_run(&name) && installed(&name, "python3")).then(|| prepared(case, &format!("{SOCKETS}{program}")))
+    (can_run() && installed("python3")).then(|| prepared(case, &format!("{SOCKETS}{program}")))
 }
 
 /// Saves a program, which ends it. Gives the exit status and the errors.
 fn dump(case: &Case, running: &mut Running, more: &[&str]) -> (Option<i32>, String) {
-    let (pid, image) = (running.pid().to_string(), case.path("img"));
-    let done = run(&[&["dump", &pid, "--to", image.to_str().expect("UTF-8")], more].concat());
-    if done.status.success() {
+    let (code, said) = case.try_save(running.pid(), more);
+    if code == Some(0) {
         running.end();
     }
-    (done.status.code(), String::from_utf8_lossy(&done.stderr).into_owned())
+    (code, said)
 }
 
 /// Restores the program, lets it check itself, and expects that all is as it was.
 #[track_caller]
 fn goes_on(case: &Case) {
-    case.go();
-    let mut restored = case.restore();
-    assert!(restored.end().success(), "{}", case.output());
-    assert_eq!(case.output(), "as it was\n");
+    assert_eq!(case.finish(case.restore()), "as it was\n");
 }
 
 fn server(case: &Case) -> [UnixDatagram; 2] {
@@ -43,7 +37,7 @@ fn server(case: &Case) -> [UnixDatagram; 2] {
     let both = [UnixDatagram::bind(case.path("log")), UnixDatagram::bind_addr(&hidden)];
     both.map(|server| {
         let server = server.expect("binds");
-        server.set_read_timeout(Some(Duration::from_secs(20))).expect("set");
+        server.set_read_timeout(Some(LIMIT)).expect("set");
         server
     })
 }
@@ -97,19 +91,17 @@ log.connect(here + '/log'); log.send(b'anew'); check('anew', again.recv(9), b'an
 fn a_client_of_a_server_that_nobody_finds() {
     let case = Case::new();
     let _servers = server(&case);
-    let Some(mut running) = started(&case, CLIENT) else { return };
+    let Some(running) = started(&case, CLIENT) else { return };
     fs::remove_file(case.path("log")).expect("removes its name");
-    let (code, text) = dump(&case, &mut running, &[]);
-    assert!(code == Some(4) && text.contains("connected to process"), "{code:?}: {text}");
-    case.go();
-    assert!(running.end().success(), "{}", case.output());
+    case.refuses(running.pid(), &[], "connected to process");
+    case.finish(running);
 }
 
 #[test]
 fn a_client_of_udp() {
     let case = Case::new();
     let server = UdpSocket::bind("127.0.0.1:0").expect("binds");
-    server.set_read_timeout(Some(Duration::from_secs(20))).expect("set");
+    server.set_read_timeout(Some(LIMIT)).expect("set");
     let at = server.local_addr().expect("bound").port();
     let program = format!(
         "u = socket.socket(type=SOCK_DGRAM); u.connect(('127.0.0.1', {at})); name = u.getsockname(); u.send(b'begun')
@@ -145,7 +137,7 @@ k = socket.create_connection(l.getsockname()); s, _ = l.accept(); k.send(b'x'); 
 
 #[test]
 fn connections_of_tcp_end() {
-    if !can_run("connections_of_tcp_end") {
+    if !can_run() {
         return;
     }
     let case = Case::new();
@@ -169,13 +161,12 @@ fn connections_of_tcp_end() {
         running.map(|running| (running, serving.join().expect("serves")))
     });
     let Some((mut running, (mut server, mut client))) = met else { return };
-    let (code, text) = dump(&case, &mut running, &[]);
-    assert!(code == Some(4) && text.contains("--tcp-close"), "{code:?}: {text}");
+    case.refuses(running.pid(), &[], "--tcp-close");
     assert!(!image.exists(), "an image was left");
     assert_eq!(dump(&case, &mut running, &["--tcp-close"]).0, Some(0));
     // The peers are told at once, as by the end of any process.
     for end in [&mut server, &mut client] {
-        end.set_read_timeout(Some(Duration::from_secs(20))).expect("set");
+        end.set_read_timeout(Some(LIMIT)).expect("set");
         let mut text = Vec::new();
         let ended = end.read_to_end(&mut text);
         let is_end = ended.as_ref().map_or_else(|error| error.kind() == ErrorKind::ConnectionReset, |_| true);
@@ -208,8 +199,7 @@ for x in (c, s, k): x.sendall(b'heard'); x.close()";
 /// Starts a program that is connected as [`KEPT`] says. Gives it with the other ends of the two connections, and its
 /// port.
 fn connected(case: &Case, program: &str) -> Option<(Running, TcpStream, TcpStream, u16)> {
-    let name = std::thread::current().name().unwrap_or("others").to_string();
-    if !can_run(&name) || !installed(&name, "python3") {
+    if !can_run() || !installed("python3") {
         return None;
     }
     let listener = TcpListener::bind("127.0.0.1:0").expect("binds");
@@ -251,12 +241,10 @@ fn connections_of_tcp_are_kept() {
     let mut late = TcpStream::connect(("127.0.0.1", port)).expect("connects");
     late.write_all(b"late").expect("writes");
     // A restore that is a dry run takes nothing away.
-    let image = case.path("img");
-    let tried = run(&["restore", "--dry-run", image.to_str().expect("UTF-8")]);
-    assert!(tried.status.success(), "{}", String::from_utf8_lossy(&tried.stderr));
+    case.restore_ends_with(0, &["--dry-run"]);
     goes_on(&case);
     for end in [&mut server, &mut client, &mut late] {
-        end.set_read_timeout(Some(Duration::from_secs(20))).expect("set");
+        end.set_read_timeout(Some(LIMIT)).expect("set");
         let mut text = Vec::new();
         end.read_to_end(&mut text).expect("an orderly end");
         assert_eq!(text, b"heard");
@@ -282,10 +270,7 @@ check('the client', got(s), 'ECONNRESET'); check('within', b.recv(9), b'within')
     let _ = server.read_to_end(&mut text);
     // The addresses are free when all of the holder is gone.
     await_end(holder);
-    case.go();
-    let mut restored = case.restore();
-    assert!(restored.end().success(), "{}", case.output());
-    let output = case.output();
+    let output = case.finish(case.restore());
     assert!(
         output.starts_with("as it was\n") && output.contains("the process that kept them is gone"),
         "{output}"
@@ -303,8 +288,5 @@ os.write(2, b'begun'); pause(); os.write(2, b'done')";
     let (mut stream, mut text) = (journal.accept().expect("a client").0, [0; 5]);
     stream.read_exact(&mut text).expect("a message");
     assert_eq!((&text, dump(&case, &mut running, &[]).0), (b"begun", Some(0)));
-    case.go();
-    let mut restored = case.restore();
-    assert!(restored.end().success(), "{}", case.output());
-    assert_eq!(case.output(), "as it was\ndone");
+    assert_eq!(case.finish(case.restore()), "as it was\ndone");
 }

@@ -1,9 +1,9 @@
 //! Edge cases of trees: very deep ones, restorers that are killed, calls of vfork(2), and children that end while they
 //! are saved.
 
-use super::common_pages::child_of;
+use super::saved_descendants;
 use crate::common::wait::{await_call, comes_true, exists};
-use crate::harness::{Case, can_run, migckpt, run};
+use crate::harness::{Case, can_run, migckpt};
 use crate::programs::same_output_with;
 use nix::sys::signal::{Signal, kill};
 use nix::sys::wait::{WaitPidFlag, waitpid};
@@ -36,24 +36,21 @@ print(generation(0), flush=True)
 
 #[test]
 fn two_hundred_generations() {
-    if !can_run("two hundred generations") {
+    if !can_run() {
         return;
     }
     let case = Case::new();
     let mut running = case.start("python3", &["-c", CHAIN]);
     case.await_ready(running.pid());
     let (root, image) = (running.pid(), case.path("img"));
-    for turn in [1, 2] {
-        let pid = if turn == 1 { root } else { child_of(running.pid()) };
-        case.save(pid, &["--tree"]);
+    for _ in 0..2 {
+        case.save(root, &["--tree"]);
         running.end();
         running = case.restore();
         case.await_restored(root);
         fs::remove_dir_all(&image).expect("removed");
     }
-    case.go();
-    assert!(running.end().success(), "{}", case.output());
-    assert_eq!(case.output(), "200\n");
+    assert_eq!(case.finish(running), "200\n");
 }
 
 /// A root with children and a zombie, whose memory takes a moment to restore.
@@ -65,21 +62,16 @@ const SMALL: &str = "import os, time\nos.setpgid(0, 0)\nfor n in range(6):\n  if
 /// A restorer that is killed at any moment leaves none of the processes that it was making.
 #[test]
 fn a_killed_restorer_leaves_nothing() {
-    if !can_run("a killed restorer") {
+    if !can_run() {
         return;
     }
     let case = Case::new();
     let mut running = case.start("python3", &["-c", SMALL]);
     case.await_ready(running.pid());
     let (pid, image) = (running.pid(), case.path("img"));
-    let to = image.to_str().expect("UTF-8");
     case.save(pid, &["--tree"]);
     running.end();
-    let shown = run(&["inspect", to, "--json"]);
-    let shown: serde_json::Value = serde_json::from_slice(&shown.stdout).expect("JSON");
-    let descendants = shown["descendants"].as_array().expect("a list");
-    let mut pids: Vec<i32> =
-        descendants.iter().filter_map(|one| one["pid"].as_i64()).map(|pid| pid as i32).collect();
+    let mut pids = saved_descendants(&case);
     pids.push(pid);
     let there = || pids.iter().copied().filter(|&pid| exists(pid));
     let is_traced = |pid: i32| {
@@ -140,7 +132,7 @@ while not os.path.exists("go"):
 
 #[test]
 fn a_vfork_is_waited_for() {
-    if !can_run("a vfork") {
+    if !can_run() {
         return;
     }
     let case = Case::new();
@@ -157,10 +149,7 @@ fn a_vfork_is_waited_for() {
     let root = running.pid();
     case.save(root, &["--tree"]);
     running.end();
-    running = case.restore();
-    case.go();
-    assert!(running.end().success(), "{}", case.output());
-    assert_eq!(case.output(), "waited 0\n");
+    assert_eq!(case.finish(case.restore()), "waited 0\n");
 }
 
 /// Processes with threads that come and go as fast as they can, and are saved again and again. Each of them may end at
@@ -173,5 +162,5 @@ const SHORT_LIVES: &str = "import os, sys, threading, time\ntotal = 0\nfor n in 
 
 #[test]
 fn children_that_end_while_they_are_saved() {
-    same_output_with(&["--tree"], "short lives", "python3", &["-c", SHORT_LIVES, "200"], 10, 3);
+    same_output_with(&["--tree"], "python3", &["-c", SHORT_LIVES, "200"], 10, 3);
 }

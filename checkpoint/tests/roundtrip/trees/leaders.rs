@@ -1,20 +1,14 @@
 //! Sessions and groups whose leaders are gone or are zombies, orphans that a subreaper has adopted, the parent of each
 //! process, and the signals by which children report their end.
 
-use super::common_pages::child_of;
-use crate::harness::{Case, can_run};
-use std::fs;
+use super::looks_after_two_restores;
 
 /// A tree of processes that wait. The root checks twice whether all of them are as they were.
 const LEADERS: &str = r#"
-import ctypes, os, signal, sys, threading, time
-libc = ctypes.CDLL(None, use_errno=True)
+import threading
 PR_SET_PDEATHSIG, PR_SET_CHILD_SUBREAPER, PR_GET_CHILD_SUBREAPER = 1, 36, 37
 SYS_CLONE = 56
 __WALL = 0x40000000
-def wait_for(name):
-    while not os.path.exists(name):
-        time.sleep(0.01)
 def tell(name):
     with open("." + name, "w") as f:
         f.write(str(os.getpid()))
@@ -119,10 +113,6 @@ pids = {name: told(name) for name in names}
 for name in ["zombie", "silent zombie"]:
     while not stat(pids[name])[0]:
         time.sleep(0.01)
-wrong = []
-def check(what, got, wanted):
-    if got != wanted:
-        wrong.append(f"{what}: {got} instead of {wanted}")
 before = {name: stat(pid) for name, pid in pids.items()}
 chld = []
 signal.signal(signal.SIGCHLD, lambda *a: chld.append(1))
@@ -150,27 +140,9 @@ try:
         os.waitpid(-1, __WALL)
 except ChildProcessError:
     pass
-print("\n".join(wrong) if wrong else "as it was", flush=True)
 "#;
 
 #[test]
 fn lost_leaders_and_orphans() {
-    if !can_run("lost leaders") {
-        return;
-    }
-    let case = Case::new();
-    let mut running = case.start("python3", &["-c", LEADERS]);
-    case.await_ready(running.pid());
-    // The second dump saves the processes that the first restore has made.
-    for turn in [1, 2] {
-        let pid = if turn == 1 { running.pid() } else { child_of(running.pid()) };
-        case.save(pid, &["--tree"]);
-        running.end();
-        running = case.restore();
-        fs::write(case.path(&format!("look{turn}")), "").expect("written");
-        case.await_file(&format!("looked{turn}"));
-        fs::remove_dir_all(case.path("img")).expect("removed");
-    }
-    assert!(running.end().success(), "{}", case.output());
-    assert_eq!(case.output(), "as it was\n");
+    looks_after_two_restores(LEADERS);
 }

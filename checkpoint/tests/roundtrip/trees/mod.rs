@@ -8,7 +8,8 @@ mod shares;
 
 use super::harness::{Case, can_run, installed, migckpt, run};
 use super::programs::same_output_with;
-use crate::common::wait::{comes_true, exists};
+use crate::common::wait::{exists, until};
+use crate::files::open_files::prepared;
 use std::fs;
 
 const TREE: &[&str] = &["--tree"];
@@ -17,9 +18,39 @@ const TREE: &[&str] = &["--tree"];
 /// After that, the program compares everything with what it had, and prints the differences.
 const FAMILY: &str = include_str!("../../../../tests/programs/family.py");
 
+/// Saves and restores a program's tree twice. After each restore the program checks itself when it finds the file
+/// `lookN`, and makes `lookedN`.
+fn looks_after_two_restores(program: &str) {
+    if !can_run() {
+        return;
+    }
+    let case = Case::new();
+    let mut running = prepared(&case, program);
+    let root = running.pid();
+    for turn in [1, 2] {
+        case.save(root, TREE);
+        running.end();
+        running = case.restore();
+        case.await_restored(root);
+        fs::write(case.path(&format!("look{turn}")), "").expect("written");
+        case.await_file(&format!("looked{turn}"));
+        fs::remove_dir_all(case.path("img")).expect("removed");
+    }
+    assert!(running.end().success(), "{}", case.output());
+    assert_eq!(case.output(), "as it was\n");
+}
+
+/// PIDs of the processes below the root of the image.
+fn saved_descendants(case: &Case) -> Vec<i32> {
+    let shown = run(&["inspect", case.path("img").to_str().expect("UTF-8"), "--json"]);
+    let shown: serde_json::Value = serde_json::from_slice(&shown.stdout).expect("JSON");
+    let descendants = shown["descendants"].as_array().expect("a list");
+    descendants.iter().map(|member| member["pid"].as_i64().expect("a PID") as i32).collect()
+}
+
 #[test]
 fn a_tree_with_one_of_everything() {
-    if !can_run("a tree") {
+    if !can_run() {
         return;
     }
     let case = Case::new();
@@ -27,21 +58,14 @@ fn a_tree_with_one_of_everything() {
     case.await_ready(running.pid());
     let (pid, image) = (running.pid().to_string(), case.path("img"));
     let image = image.to_str().expect("UTF-8");
-    let refused = run(&["dump", &pid, "--to", image]);
-    assert_eq!(refused.status.code(), Some(4), "without --tree it is refused");
-    let why = String::from_utf8_lossy(&refused.stderr).into_owned();
-    assert!(why.contains("child processes") && why.contains("--tree"), "{why}");
+    let (code, why) = case.try_save(&pid, &[]);
+    assert!(code == Some(4) && why.contains("child processes") && why.contains("--tree"), "{why}");
     case.save(&pid, &["--tree"]);
     assert!(!running.end().success());
-    let shown = run(&["inspect", image, "--json"]);
-    let shown: serde_json::Value = serde_json::from_slice(&shown.stdout).expect("JSON");
-    let descendants = shown["descendants"].as_array().expect("a list");
-    assert_eq!(descendants.len(), 9, "{descendants:#?}");
-    for member in descendants {
-        let pid = member["pid"].as_i64().expect("a PID") as i32;
-        // The end of its parent has given the process to another one, which has to wait for it.
-        assert!(comes_true(|| !exists(pid)), "{member} is left");
-    }
+    let descendants = saved_descendants(&case);
+    assert_eq!(descendants.len(), 9, "{descendants:?}");
+    // The end of their parents has given the processes to another one, which has to wait for them.
+    until("the end of its descendants", || !descendants.iter().any(|&pid| exists(pid)));
     assert!(run(&["verify", image]).status.success());
     let mut restored = case.restore();
     fs::write(case.path("restored"), "").expect("written");
@@ -51,7 +75,7 @@ fn a_tree_with_one_of_everything() {
 
 #[test]
 fn a_tree_that_is_left_running() {
-    if !can_run("a tree left running") {
+    if !can_run() {
         return;
     }
     let case = Case::new();
@@ -63,8 +87,7 @@ fn a_tree_that_is_left_running() {
         case.save(&pid, &["--tree", "--leave-running"]);
     }
     // The image cannot be restored while its processes live. The attempt changes nothing in them.
-    let refused = run(&["restore", image.to_str().expect("UTF-8")]);
-    assert_eq!(refused.status.code(), Some(4), "{}", String::from_utf8_lossy(&refused.stderr));
+    case.restore_ends_with(4, &[]);
     fs::write(case.path("restored"), "").expect("written");
     assert!(running.end().success(), "{}", case.output());
     assert_eq!(case.output(), "as it was\n");
@@ -72,29 +95,21 @@ fn a_tree_that_is_left_running() {
 
 #[test]
 fn a_failure_leaves_none_of_a_tree() {
-    if !can_run("a tree's failure") {
+    if !can_run() {
         return;
     }
     let case = Case::new();
     let mut running = case.start("python3", &["-c", FAMILY]);
     case.await_ready(running.pid());
-    let (pid, image) = (running.pid().to_string(), case.path("img"));
-    let image = image.to_str().expect("UTF-8");
-    case.save(&pid, &["--tree"]);
+    case.save(running.pid(), TREE);
     running.end();
     // A file that all processes have open is gone. The restore notices this when the root's memory is there already.
     fs::rename(case.path("shared"), case.path("elsewhere")).expect("renamed");
-    let failed = run(&["restore", image]);
-    assert!(!failed.status.success());
-    let shown: serde_json::Value =
-        serde_json::from_slice(&run(&["inspect", image, "--json"]).stdout).expect("JSON");
-    let descendants = shown["descendants"].as_array().expect("a list");
-    for member in descendants {
-        let pid = member["pid"].as_i64().expect("a PID") as i32;
-        // The end of its parent has given the process to another one, which has to wait for it.
-        assert!(comes_true(|| !exists(pid)), "{member} is left");
-    }
-    assert!(!exists(pid.parse().expect("a PID")));
+    assert_ne!(case.try_restore(&[]).0, Some(0));
+    let descendants = saved_descendants(&case);
+    // The end of their parents has given the processes to another one, which has to wait for them.
+    until("the end of its descendants", || !descendants.iter().any(|&pid| exists(pid)));
+    assert!(!exists(running.pid()));
     // The image is still as good as before.
     fs::rename(case.path("elsewhere"), case.path("shared")).expect("renamed");
     let mut restored = case.restore();
@@ -105,7 +120,7 @@ fn a_failure_leaves_none_of_a_tree() {
 
 #[test]
 fn a_script_that_saves_itself_and_waits_for_the_commands_output_is_refused() {
-    if !can_run("a tree around migckpt") {
+    if !can_run() {
         return;
     }
     let case = Case::new();
@@ -118,7 +133,7 @@ fn a_script_that_saves_itself_and_waits_for_the_commands_output_is_refused() {
 #[test]
 fn a_pipeline() {
     let script = "cat input input | sort -n -k 4 | awk '{ n[$5]++; s += $3 } END { for (k in n) print k, n[k]; print s }' | sort | tail -n 40";
-    same_output_with(TREE, "a pipeline", "sh", &["-c", script], 200_000, 2);
+    same_output_with(TREE, "sh", &["-c", script], 200_000, 2);
 }
 
 #[test]
@@ -127,16 +142,16 @@ fn a_shell_with_jobs() {
         work 40000 3 > a & one=$!; work 50000 0 > b & two=$!; work 100 5 > c & three=$!
         wait $one; echo first $?; wait $two; echo second $?; wait $three; echo third $?
         cat a b c; for n in 1 2 3 4 5 6; do expr $n \\* 7; work 4000 0; done";
-    same_output_with(TREE, "bash", "bash", &["-c", script], 10, 2);
+    same_output_with(TREE, "bash", &["-c", script], 10, 2);
 }
 
 #[test]
 fn make_with_four_jobs() {
-    if !installed("make -j4", "make") {
+    if !installed("make") {
         return;
     }
     let makefile = "all: $(foreach n,1 2 3 4 5 6 7 8,o$n)\n\t@cat $^ | sort\n\
         o%:\n\t@awk 'BEGIN { x = $*; for (i = 0; i < 2000000; i++) x = (x * 48271) % 2147483647; print $*, x }' > $@\n";
     let script = "rm -f o? && printf '%s' \"$0\" > Makefile && make -s -j4 all";
-    same_output_with(TREE, "make -j4", "sh", &["-c", script, makefile], 10, 2);
+    same_output_with(TREE, "sh", &["-c", script, makefile], 10, 2);
 }

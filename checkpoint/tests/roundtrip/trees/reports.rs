@@ -1,6 +1,7 @@
 //! Stops of children: which of them the parent has been told of.
 
-use super::common_pages::child_of;
+use super::looks_after_two_restores;
+use crate::files::open_files::prepared;
 use crate::harness::{Case, can_run};
 use checkpoint::dump::tree::FrozenTree;
 use nix::sys::signal::{Signal, kill};
@@ -12,14 +13,9 @@ use std::process::{Command, Stdio};
 /// Children that were stopped and let go on, each waited for as far as its name says. The root checks twice which
 /// reports are still to come, and takes them at the end.
 const STOPS: &str = r#"
-import ctypes, os, signal, struct, sys, time
-libc = ctypes.CDLL(None, use_errno=True)
 WALL = 0x40000000
 chld = []
 signal.signal(signal.SIGCHLD, lambda *a: chld.append(1))
-def wait_for(name):
-    while not os.path.exists(name):
-        time.sleep(0.01)
 def untold(pid):
     info = ctypes.create_string_buffer(128)
     flags = os.WSTOPPED | os.WCONTINUED | os.WNOHANG | os.WNOWAIT | WALL
@@ -61,10 +57,6 @@ for name, pid in pids.items():
         go_on(pid)
     if name.endswith("both"):
         take(pid, os.WCONTINUED)
-wrong = []
-def check(what, got, wanted):
-    if got != wanted:
-        wrong.append(f"{what}: {got} instead of {wanted}")
 wanted = {"never": None, "stopped": (5, 19), "told of": None, "gone on": (6, 18), "told, gone on": (6, 18), "told of both": None,
           "by TTIN": (5, 21), "by TTIN, told": None}
 stopped = {"stopped", "told of", "by TTIN", "by TTIN, told"}
@@ -91,41 +83,20 @@ for name, pid in pids.items():
         check(f"{name} goes on", untold(pid), (6, 18))
     os.kill(pid, signal.SIGKILL)
     check(f"the end of {name}", os.waitpid(pid, 0)[1], 9)
-print("\n".join(wrong) if wrong else "as it was", flush=True)
 "#;
 
 #[test]
 fn stops_that_are_told_and_untold() {
-    if !can_run("stops that are told and untold") {
-        return;
-    }
-    let case = Case::new();
-    let mut running = case.start("python3", &["-c", STOPS]);
-    case.await_ready(running.pid());
-    let root = running.pid();
-    // The second dump saves the processes that the first restore has made.
-    for turn in [1, 2] {
-        let pid = if turn == 1 { root } else { child_of(running.pid()) };
-        case.save(pid, &["--tree"]);
-        running.end();
-        running = case.restore();
-        case.await_restored(root);
-        fs::write(case.path(&format!("look{turn}")), "").expect("written");
-        case.await_file(&format!("looked{turn}"));
-        fs::remove_dir_all(case.path("img")).expect("removed");
-    }
-    assert!(running.end().success(), "{}", case.output());
-    assert_eq!(case.output(), "as it was\n");
+    looks_after_two_restores(STOPS);
 }
 
 #[test]
 fn a_tree_that_is_left_running_has_its_stops_untold() {
-    if !can_run("stops of a tree left running") {
+    if !can_run() {
         return;
     }
     let case = Case::new();
-    let mut running = case.start("python3", &["-c", STOPS]);
-    case.await_ready(running.pid());
+    let mut running = prepared(&case, STOPS);
     let root = running.pid().to_string();
     case.save(&root, &["--tree", "--leave-running"]);
     for turn in [1, 2] {
@@ -138,7 +109,7 @@ fn a_tree_that_is_left_running_has_its_stops_untold() {
 /// No mask holds SIGSTOP back, so the calls that read the state take it away.
 #[test]
 fn a_stop_that_comes_with_the_freeze_is_in_the_image_and_reaches_a_process_that_runs_on() {
-    if !can_run("a stop in the freeze") {
+    if !can_run() {
         return;
     }
     let mut child = Command::new("sleep").arg("60").stdin(Stdio::null()).spawn().expect("starts");
