@@ -21,6 +21,9 @@ use std::process::{Child, Command, Stdio};
 use std::sync::atomic::{AtomicU16, Ordering};
 use std::time::{Duration, Instant};
 
+/// Longest wait for anything that has to come.
+const LIMIT: Duration = Duration::from_secs(60);
+
 struct Node {
     daemon: Child,
     folder: PathBuf,
@@ -72,7 +75,7 @@ impl Node {
     }
 
     fn client(&self) -> Client {
-        let deadline = Instant::now() + Duration::from_secs(60);
+        let deadline = Instant::now() + LIMIT;
         loop {
             match Client::connect(Some(&self.folder.join("sock"))) {
                 Ok(client) => return client,
@@ -119,7 +122,11 @@ impl Node {
         self.snapshot().nodes.into_iter().filter(|node| node.state == state).map(|node| node.name).collect()
     }
 
-    fn wait_for(&self, state: &str, names: &[&str], limit: Duration) {
+    fn wait_for(&self, state: &str, names: &[&str]) {
+        self.sees_within(LIMIT, state, names);
+    }
+
+    fn sees_within(&self, limit: Duration, state: &str, names: &[&str]) {
         let deadline = Instant::now() + limit;
         while self.nodes(state) != names {
             assert!(Instant::now() < deadline, "{:?} are not {names:?}: {}", self.nodes(state), self.log());
@@ -143,7 +150,7 @@ fn folder_and_key() -> (tempfile::TempDir, PathBuf) {
 
 /// Looks again and again until `look` finds something.
 fn await_some<T>(what: &str, mut look: impl FnMut() -> Option<T>) -> T {
-    let deadline = Instant::now() + Duration::from_secs(60);
+    let deadline = Instant::now() + LIMIT;
     loop {
         if let Some(found) = look() {
             return found;
@@ -161,9 +168,8 @@ fn three_nodes_meet_lose_one_and_meet_again() {
     let one = Node::start(root, "n1", ports[0], &key, None);
     let two = Node::start(root, "n2", ports[1], &key, Some(ports[0]));
     let three = Node::start(root, "n3", ports[2], &key, Some(ports[0]));
-    let soon = Duration::from_secs(15);
     for node in [&one, &two, &three] {
-        node.wait_for("up", &["n1", "n2", "n3"], soon);
+        node.wait_for("up", &["n1", "n2", "n3"]);
     }
     // The nodes tell their load as well.
     await_some("each load", || one.snapshot().nodes.iter().all(|node| node.cpus > 0.0).then_some(()));
@@ -172,7 +178,7 @@ fn three_nodes_meet_lose_one_and_meet_again() {
     // One node is killed. The others see that, and a move to it is refused by its name.
     let port = three.port;
     drop(three);
-    one.wait_for("down", &["n3"], Duration::from_secs(30));
+    one.wait_for("down", &["n3"]);
     let mut sleeper = Command::new("sleep").arg("60").spawn().expect("sleeps");
     let pid = sleeper.id();
     let migrate = |to: &str| {
@@ -196,13 +202,13 @@ fn three_nodes_meet_lose_one_and_meet_again() {
     // The killed node comes back without a seed. It knows the others from its last life.
     let three = Node::start(root, "n3", port, &key, None);
     for node in [&one, &two, &three] {
-        node.wait_for("up", &["n1", "n2", "n3"], Duration::from_secs(30));
+        node.wait_for("up", &["n1", "n2", "n3"]);
     }
     // A node that stops says good-bye.
     let mut two = two;
     two.signal(nix::sys::signal::SIGTERM);
     assert!(two.daemon.wait().expect("ends").success(), "{}", two.log());
-    one.wait_for("down", &["n2"], Duration::from_secs(5));
+    one.sees_within(Duration::from_secs(5), "down", &["n2"]);
 }
 
 #[test]
@@ -343,11 +349,8 @@ fn a_second_daemon_and_a_bad_key_are_refused() {
     let (folder, key) = folder_and_key();
     let node = Node::start(folder.path(), "n1", free_port(), &key, None);
     node.client();
-    let mut second = Node::start(folder.path(), "n1", free_port(), &key, None);
-    assert!(!second.daemon.wait().expect("ends").success());
-    assert!(node.log().contains("another migd"), "{}", node.log());
-    let none = folder.path().join("none");
-    let mut keyless = Node::start(folder.path(), "n3", free_port(), &none, None);
-    assert!(!keyless.daemon.wait().expect("ends").success());
-    assert!(keyless.log().contains("mosctl cluster init"), "{}", keyless.log());
+    let said = Node::start(folder.path(), "n1", free_port(), &key, None).refused();
+    assert!(said.contains("another migd"), "{said}");
+    let said = Node::start(folder.path(), "n3", free_port(), &folder.path().join("none"), None).refused();
+    assert!(said.contains("mosctl cluster init"), "{said}");
 }

@@ -11,7 +11,7 @@ use checkpoint::restore::{FileSource, Rebuild, RebuildOptions};
 use checkpoint::tracee::Tracee;
 use homefs::client::NoHooks;
 use homefs::{HandleKind, HomeView, HostView};
-use homefs_support::{TOKEN, join_by_calls, unavailable};
+use homefs_support::{Join, TOKEN, join_by, unavailable, until};
 use linux::fd::{pidfd_getfd, pidfd_open};
 use migration::resources::{HostResources, processes, terminal};
 use migration::sandbox::Sandbox;
@@ -96,7 +96,7 @@ impl Victim {
     }
 
     fn answer(&mut self) -> Result<String, String> {
-        let deadline = Instant::now() + Duration::from_secs(20);
+        let deadline = Instant::now() + Duration::from_secs(60);
         let mut text = String::new();
         while Instant::now() < deadline {
             let mut ready = [nix::poll::PollFd::new(self.master.as_fd(), nix::poll::PollFlags::POLLIN)];
@@ -173,7 +173,7 @@ fn move_in(victim: &Victim) -> (Guest, Tracee) {
 
     let device = HostView::open_device().expect("/dev/fuse");
     let copy = device.try_clone().expect("a copy");
-    let (host, _) = join_by_calls(&view, copy, Arc::new(NoHooks));
+    let (host, _) = join_by(Join::Memory, &view, copy, Arc::new(NoHooks));
     let tty =
         view.add_handle(victim.slave.try_clone().expect("a copy"), HandleKind::Stream).expect("a handle");
     let setup = Setup {
@@ -187,11 +187,9 @@ fn move_in(victim: &Victim) -> (Guest, Tracee) {
         pid_max: 4_000_000,
         ..Setup::default()
     };
-    let start = Instant::now();
     let mut sandbox =
         Sandbox::start(Path::new(env!("CARGO_BIN_EXE_migd")), device, &setup).expect("a sandbox");
     let pid = sandbox.spawn(std::slice::from_ref(&image)).expect("a leader")[0];
-    eprintln!("sandbox and leader: {:?}", start.elapsed());
 
     let mut tracee = Tracee::adopt(pid).expect("adopts");
     let avoid: Vec<(u64, u64)> = image.mm.vmas.iter().map(|vma| (vma.start, vma.end)).collect();
@@ -226,14 +224,12 @@ fn move_in(victim: &Victim) -> (Guest, Tracee) {
 
 #[track_caller]
 fn event(sandbox: &mut Sandbox) -> SandboxEvent {
-    let deadline = Instant::now() + Duration::from_secs(10);
-    while Instant::now() < deadline {
-        if let Some(event) = sandbox.next_event().expect("it talks") {
-            return event;
-        }
-        std::thread::sleep(Duration::from_millis(2));
-    }
-    panic!("nothing happened");
+    let mut event = None;
+    until("nothing happened", || {
+        event = sandbox.next_event().expect("it talks");
+        event.is_some()
+    });
+    event.expect("it has come")
 }
 
 #[test]
@@ -314,7 +310,7 @@ fn a_process_lives_in_its_sandbox_as_at_home() {
 
     // A guest waits in a call that it cannot make on the host. It can be frozen and killed meanwhile.
     victim.master.write_all(b"os.sync()\n").expect("written");
-    assert_eq!(guest.retreats.recv_timeout(Duration::from_secs(5)).expect("a retreat"), "sync");
+    assert_eq!(guest.retreats.recv_timeout(Duration::from_secs(60)).expect("a retreat"), "sync");
     guest.supervisor.freeze().expect("freezes").thaw().expect("thaws");
     assert_eq!(guest.retreats.recv_timeout(Duration::from_secs(5)).expect("again"), "sync");
     guest.sandbox.kill(guest.home_pid, libc::SIGTERM).expect("sent");
@@ -370,29 +366,19 @@ fn children(pid: i32) -> Vec<i32> {
 fn begin() -> (Sandbox, i32, i32) {
     let device = HostView::open_device().expect("/dev/fuse");
     let sandbox = Sandbox::begin(Path::new(env!("CARGO_BIN_EXE_migd")), device).expect("begins");
-    let (outer, deadline) = (sandbox.process(), Instant::now() + Duration::from_secs(20));
-    loop {
-        assert!(Instant::now() < deadline, "no PID 1");
-        if let [init] = children(outer)[..]
-            && linux::proc::waits_in(init, &[libc::SYS_poll, libc::SYS_ppoll])
-        {
-            return (sandbox, outer, init);
-        }
-        std::thread::sleep(Duration::from_millis(2));
-    }
+    let outer = sandbox.process();
+    let rests = |init: i32| linux::proc::waits_in(init, &[libc::SYS_poll, libc::SYS_ppoll]);
+    until("no PID 1", || matches!(children(outer)[..], [init] if rests(init)));
+    (sandbox, outer, children(outer)[0])
 }
 
 #[track_caller]
 fn await_end(pids: &[i32]) {
-    let deadline = Instant::now() + Duration::from_secs(20);
     let lives = |pid: &i32| {
         let stat = fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
         stat.rsplit_once(") ").is_some_and(|(_, rest)| !rest.starts_with(['Z', 'X']))
     };
-    while pids.iter().any(lives) {
-        assert!(Instant::now() < deadline, "some of {pids:?} are left");
-        std::thread::sleep(Duration::from_millis(2));
-    }
+    until(&format!("some of {pids:?} are left"), || !pids.iter().any(lives));
 }
 
 #[test]

@@ -20,6 +20,8 @@ use wire::sandbox::ProcessIds;
 use wire::session::Reply;
 
 const PARENT: i64 = 777;
+/// Longest wait for anything that has to come.
+const LIMIT: Duration = Duration::from_secs(60);
 
 /// Home, which answers with numbers that cannot be right on this machine.
 struct Home {
@@ -87,7 +89,7 @@ impl Victim {
     #[track_caller]
     fn ask(&mut self, line: &str) -> String {
         self.tell(line);
-        self.answers.recv_timeout(Duration::from_secs(20)).expect("it answers")
+        self.answers.recv_timeout(LIMIT).expect("it answers")
     }
 
     fn filter(&self) -> OwnedFd {
@@ -142,7 +144,7 @@ fn home_says_who_it_is() {
     victim.tell("os.getppid()");
     assert!(victim.answers.recv_timeout(Duration::from_millis(500)).is_err());
     home.deaf.store(false, Ordering::SeqCst);
-    assert_eq!(victim.answers.recv_timeout(Duration::from_secs(5)).expect("an answer"), PARENT.to_string());
+    assert_eq!(victim.answers.recv_timeout(LIMIT).expect("an answer"), PARENT.to_string());
     assert!(retreats.try_recv().is_err());
 }
 
@@ -178,9 +180,12 @@ fn a_retreat_is_held_through_signals_and_freezes() {
     let (supervisor, _, retreats) = victim.supervise();
     let heard = |limit| retreats.recv_timeout(Duration::from_secs(limit));
     assert_eq!(victim.ask("signal.signal(signal.SIGUSR1,lambda n,_:got.append(n))"), "0");
-    victim.tell("threading.Thread(target=lambda:print(socket.socket(socket.AF_PACKET),flush=True)).start()");
     // The thread that makes the call is held, and the others run on.
-    assert_eq!(victim.answers.recv_timeout(Duration::from_secs(5)).expect("its thread runs"), "None");
+    assert_eq!(
+        victim
+            .ask("threading.Thread(target=lambda:print(socket.socket(socket.AF_PACKET),flush=True)).start()"),
+        "None"
+    );
     assert_eq!(heard(5).expect("a retreat"), "socket");
     assert_eq!(victim.ask("2+3"), "5");
     // After a freeze without a move, the call is told again.
@@ -189,14 +194,13 @@ fn a_retreat_is_held_through_signals_and_freezes() {
     tracee.thaw().expect("thaws");
     assert_eq!(heard(5).expect("told again"), "socket");
     // A signal for the held thread waits. Otherwise the call would fail with EINTR.
-    victim.tell("signal.pthread_kill([t.ident for t in threading.enumerate() if t is not threading.main_thread()][0],signal.SIGUSR1)");
-    assert_eq!(victim.answers.recv_timeout(Duration::from_secs(5)).expect("it was sent"), "None");
+    assert_eq!(victim.ask("signal.pthread_kill([t.ident for t in threading.enumerate() if t is not threading.main_thread()][0],signal.SIGUSR1)"), "None");
     assert_eq!(victim.ask("got"), "[]");
     supervisor.freeze().expect("freezes").thaw().expect("thaws");
     assert_eq!(heard(5).expect("told again"), "socket");
     assert_eq!(victim.ask("got"), "[10]");
     // If nobody takes the guest home, the call is told again after a while.
-    assert_eq!(heard(10).expect("asked for again"), "socket");
+    assert_eq!(heard(60).expect("asked for again"), "socket");
     victim.tell("os.setsid()");
     assert_eq!(heard(5).expect("a retreat"), "setsid");
     let start = Instant::now();

@@ -7,7 +7,6 @@ use std::os::unix::fs::MetadataExt;
 use std::os::unix::net::UnixDatagram;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output, Stdio};
-use std::time::Duration;
 
 /// A machine: a folder with settings that keep everything in it.
 struct Machine {
@@ -91,7 +90,7 @@ fn the_printed_line_makes_a_member_who_can_invite_and_leave() {
     three.does(&two.invite("mosctl cluster token"));
     let third = three.start();
     for node in [&first, &second, &third] {
-        node.wait_for("up", &["n1", "n2", "n3"], Duration::from_secs(60));
+        node.wait_for("up", &["n1", "n2", "n3"]);
     }
     let secret = line.rsplit('.').next().expect("a secret");
     assert!(!first.log().contains(secret), "{}", first.log());
@@ -106,7 +105,7 @@ fn the_printed_line_makes_a_member_who_can_invite_and_leave() {
     // The third node has the second as its seed, and as a member that it has seen.
     three.is_refused("mosctl cluster forget n1", 3, "it is up");
     let complains = || third.doctor("members").concat().contains(&format!(":{} cannot be reached", two.port));
-    third.wait_for("down", &["n2"], Duration::from_secs(60));
+    third.wait_for("down", &["n2"]);
     await_some("the complaint", || complains().then_some(()));
     three.does("mosctl cluster forget n2");
     three.is_refused("mosctl cluster forget n2", 1, "remembers no member");

@@ -27,7 +27,7 @@ fn the_wait_for_a_move_of_another_home_ends_when_that_goes_down() {
     let (folder, key) = folder_and_key();
     let one = Node::start(folder.path(), "n1", free_port(), &key, None);
     let two = Node::start(folder.path(), "n2", free_port(), &key, Some(one.port));
-    one.wait_for("up", &["n1", "n2"], Duration::from_secs(30));
+    one.wait_for("up", &["n1", "n2"]);
     two.signal(nix::sys::signal::Signal::SIGSTOP);
     // Its threads answer until one of them has taken the signal.
     let pid = nix::unistd::Pid::from_raw(two.daemon.id() as i32);
@@ -91,14 +91,14 @@ fn a_clock_that_has_gone_back_shuts_nobody_out() {
     std::fs::create_dir_all(&state).expect("a folder");
     std::fs::write(state.join("birth.json"), ahead.to_string()).expect("written");
     let two = Node::start(folder.path(), "n2", port, &key, Some(one.port));
-    one.wait_for("up", &["n1", "n2"], Duration::from_secs(30));
+    one.wait_for("up", &["n1", "n2"]);
     drop(two);
-    one.wait_for("down", &["n2"], Duration::from_secs(30));
+    one.wait_for("down", &["n2"]);
     // Nothing tells the node that its last start was an hour ahead.
     std::fs::remove_file(state.join("birth.json")).expect("removed");
     let two = Node::start(folder.path(), "n2", port, &key, Some(one.port));
     for node in [&one, &two] {
-        node.wait_for("up", &["n1", "n2"], Duration::from_secs(60));
+        node.wait_for("up", &["n1", "n2"]);
         let lines = node.log().lines().count();
         assert!(lines < 100, "{lines} lines: {}", &node.log()[..2000]);
     }

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::sync::mpsc::{Receiver, Sender, channel};
 use std::time::Duration;
 
-use crate::support::{Join, TOKEN, mounted, unavailable};
+use crate::support::{Join, TOKEN, mounted, own_mounts, unavailable};
 use homefs::client::NoHooks;
 use homefs::proto::fuse::{InHeader, Request, op};
 use homefs::proto::{self, Entry, Fact, Hints, Opened, Outcome, Reply, Stat, ToHome, ToHost, Walk, Written};
@@ -239,13 +239,8 @@ fn a_lying_home_harms_nobody() {
         return skips::skip_this(why);
     }
     no_panics();
-    use homefs::HostView;
-    use std::os::fd::AsFd;
     let done = std::thread::spawn(|| {
-        nix::sched::unshare(nix::sched::CloneFlags::CLONE_NEWNS).expect("namespace");
-        let none = None::<&str>;
-        let flags = nix::mount::MsFlags::MS_REC | nix::mount::MsFlags::MS_PRIVATE;
-        nix::mount::mount(none, "/", none, flags, none).expect("private");
+        own_mounts();
         // The folder is removed with rmdir only, which cannot reach into a mount.
         let at = std::env::temp_dir().join(format!("migd-lying-home-{}", std::process::id()));
         std::fs::create_dir(&at).expect("mkdir");
@@ -280,9 +275,7 @@ impl Wire for Silent {
 
 /// Serves a file system that home never answers for, and asks for one of its files.
 fn ask_ourselves(at: &Path) {
-    nix::sched::unshare(nix::sched::CloneFlags::CLONE_NEWNS).expect("own mount namespace");
-    let private = nix::mount::MsFlags::MS_REC | nix::mount::MsFlags::MS_PRIVATE;
-    nix::mount::mount(None::<&str>, "/", None::<&str>, private, None::<&str>).expect("private");
+    own_mounts();
     let device = HostView::open_device().expect("/dev/fuse");
     HostView::mount(device.as_fd(), at).expect("mount");
     let _serving = HostView::start(device, Arc::new(Silent), Arc::new(NoHooks)).expect("host view");

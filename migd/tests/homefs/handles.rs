@@ -9,7 +9,7 @@ use std::os::unix::fs::{FileExt, MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
-use crate::support::{Join, Mounted, TOKEN, mounted, second};
+use crate::support::{Join, Mounted, TOKEN, mounted, native, second, text, until};
 use homefs::{HandleKind, handle_of, inode_path};
 use nix::fcntl::{FcntlArg, OFlag, fcntl};
 
@@ -277,8 +277,8 @@ fn the_table_of_handles_ends_with_the_opens() {
         (&home_coming).read_to_string(&mut text).expect("read");
         assert_eq!(text, "0123456789");
         drop(hold);
-        assert!(m.home.handle_file(handle).is_none());
-        assert_eq!(m.home.counts().1, before);
+        // The kernel sends the close in the background.
+        until("the handle is left", || m.home.handle_file(handle).is_none() && m.home.counts().1 == before);
     });
 }
 
@@ -373,16 +373,11 @@ fn a_user_has_his_rights_and_no_more() {
 fn more_nodes_than_descriptors() {
     in_own_process!();
     with_dir(|m, dir| {
-        let make = |name: &str| -> String {
-            let script = format!(
-                "mkdir {name} && cd {name} && for d in 0 1 2 3; do mkdir $d; for f in $(seq 200); do echo $d$f > $d/$f; done; ln -s 1 $d/link; done"
-            );
-            let out = Command::new("bash").args(["-c", &script]).current_dir(dir).output().expect("bash");
-            assert!(out.status.success());
-            name.to_string()
-        };
         m.home.set_descriptor_limit(100);
-        make("tree");
+        text(native(
+            dir,
+            "mkdir tree && cd tree && for d in 0 1 2 3; do mkdir $d; for f in $(seq 200); do echo $d$f > $d/$f; done; ln -s 1 $d/link; done",
+        ));
         let tree = m.path(dir.join("tree"));
         let first = File::open(tree.join("0/1")).expect("open");
         let run = |script: &str| {

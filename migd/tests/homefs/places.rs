@@ -6,9 +6,8 @@ use std::io::{BufRead, BufReader, Write};
 use std::os::fd::AsFd;
 use std::path::{Path, PathBuf};
 use std::process::{Child, ChildStdout, Command, Stdio};
-use std::time::Duration;
 
-use crate::support::{Join, Mounted, mounted, text};
+use crate::support::{Join, Mounted, mounted, text, until};
 use homefs::HandleKind;
 use linux::dirents;
 use nix::fcntl::{OFlag, openat};
@@ -125,13 +124,7 @@ impl Shell {
     /// Repeats a line until its output is as wanted: a change at home takes a moment to arrive.
     #[track_caller]
     fn comes_to_say(&mut self, line: &str, wanted: &str) {
-        for _ in 0..500 {
-            if self.say(line) == wanted {
-                return;
-            }
-            std::thread::sleep(Duration::from_millis(10));
-        }
-        assert_eq!(self.say(line), wanted);
+        until(wanted, || self.say(line) == wanted);
     }
 }
 
@@ -218,8 +211,6 @@ fn a_directory_is_read_from_where_it_was() {
 fn a_stat_at_the_beginning_of_a_freeze_tells_the_device_of_home() {
     in_own_process!();
     use linux::ptrace;
-    use std::io::{BufRead, BufReader, Write};
-    use std::process::{Command, Stdio};
     struct Holds;
     impl homefs::HostHooks for Holds {
         fn may_hold(&self, _tid: i32) -> homefs::Hold {

@@ -214,6 +214,12 @@ pub fn unavailable() -> Option<&'static str> {
 
 const NONE: Option<&str> = None;
 
+/// Gives this thread, and the programs that it starts, mounts that nobody else sees.
+pub fn own_mounts() {
+    nix::sched::unshare(CloneFlags::CLONE_NEWNS).expect("own mount namespace");
+    nix::mount::mount(NONE, "/", NONE, MsFlags::MS_REC | MsFlags::MS_PRIVATE, NONE).expect("private");
+}
+
 /// A directory to mount on.
 struct Place(PathBuf);
 
@@ -240,9 +246,7 @@ fn read_only_home(scratch: &Path) -> ((OwnedFd, Pid), Sender<()>) {
     let (end, wait) = channel::<()>();
     let scratch = scratch.to_path_buf();
     std::thread::spawn(move || {
-        nix::sched::unshare(CloneFlags::CLONE_NEWNS).expect("own mount namespace");
-        let private = MsFlags::MS_REC | MsFlags::MS_PRIVATE;
-        nix::mount::mount(NONE, "/", NONE, private, NONE).expect("private");
+        own_mounts();
         nix::mount::mount(Some(&scratch), &scratch, NONE, MsFlags::MS_BIND, NONE).expect("bind");
         let mounts = std::fs::read_to_string("/proc/thread-self/mountinfo").expect("mountinfo");
         let read_only = MsFlags::MS_REMOUNT | MsFlags::MS_BIND | MsFlags::MS_RDONLY;
@@ -275,9 +279,7 @@ pub fn mounted_with(join: Join, hooks: Arc<dyn HostHooks>, test: impl FnOnce(&Mo
     let place = Place::new(scratch.path());
     let (at, inside) = (place.0.clone(), scratch.path().to_path_buf());
     let done = std::thread::spawn(move || {
-        nix::sched::unshare(CloneFlags::CLONE_NEWNS).expect("own mount namespace");
-        let private = MsFlags::MS_REC | MsFlags::MS_PRIVATE;
-        nix::mount::mount(NONE, "/", NONE, private, NONE).expect("private");
+        own_mounts();
         let device = HostView::open_device().expect("/dev/fuse");
         HostView::mount(device.as_fd(), &at).expect("mount");
         let (host, connection) = match join {
@@ -323,15 +325,7 @@ pub fn in_public_folder(test: fn(&Mounted)) {
     });
 }
 
-pub fn join_by_calls(
-    home: &Arc<HomeView>,
-    device: OwnedFd,
-    hooks: Arc<dyn HostHooks>,
-) -> (Arc<HostView>, u64) {
-    join_by(Join::Memory, home, device, hooks)
-}
-
-fn join_by(
+pub fn join_by(
     how: Join,
     home: &Arc<HomeView>,
     device: OwnedFd,
@@ -380,7 +374,7 @@ pub fn second(m: &Mounted, test: impl FnOnce(&Mounted)) {
     let place = Place::new(&m.scratch);
     let device = HostView::open_device().expect("/dev/fuse");
     HostView::mount(device.as_fd(), &place.0).expect("mount");
-    let (host, connection) = join_by_calls(&m.home, device, Arc::new(homefs::client::NoHooks));
+    let (host, connection) = join_by(Join::Memory, &m.home, device, Arc::new(homefs::client::NoHooks));
     host.follow_names(place.0.clone(), TOKEN);
     let (home, scratch) = (Arc::clone(&m.home), m.scratch.clone());
     let tree = Arc::clone(&m.tree);
