@@ -59,7 +59,7 @@ impl Copies {
         }
         DirBuilder::new().recursive(true).mode(0o700).create(&self.0)?;
         let mut copy = create(&self.place(&mark.path))?;
-        if linux::reflink::share(original.as_fd(), copy.as_fd()).is_ok() {
+        if rustix::fs::ioctl_ficlone(&copy, &original).is_ok() {
             return Ok(true);
         }
         *budget = budget.checked_sub(found.len()).ok_or(io::ErrorKind::FileTooLarge)?;

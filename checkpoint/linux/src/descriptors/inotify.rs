@@ -20,9 +20,7 @@ pub fn watch(inotify: BorrowedFd<'_>, path: &CStr, mask: u32, wd: i32) -> Result
     // SAFETY: the request takes a number.
     let set = unsafe { libc::ioctl(inotify.as_raw_fd(), INOTIFY_IOC_SETNEXTWD, i64::from(wd)) };
     Errno::result(set)?;
-    // SAFETY: a NUL-terminated string that outlives the call.
-    let got = unsafe { libc::inotify_add_watch(inotify.as_raw_fd(), path.as_ptr(), mask) };
-    if Errno::result(got)? == wd { Ok(()) } else { Err(Errno::EEXIST) }
+    if add(inotify, path, mask)? == wd { Ok(()) } else { Err(Errno::EEXIST) }
 }
 
 /// Watches a file. Returns the watch descriptor that the kernel chose.

@@ -1,28 +1,23 @@
 //! Looks into a pipe without consuming its content: tee(2), splice(2).
 
 use nix::errno::Errno;
+use nix::fcntl::{FcntlArg, fcntl};
 use std::os::fd::{AsRawFd, BorrowedFd};
 
 /// Size of a pipe's buffer, bytes (`F_GETPIPE_SZ`).
 pub fn capacity(pipe: BorrowedFd<'_>) -> Result<u32, Errno> {
-    // SAFETY: no pointers.
-    let got = unsafe { libc::fcntl(pipe.as_raw_fd(), libc::F_GETPIPE_SZ) };
-    Errno::result(got).map(|size| size as u32)
+    fcntl(pipe, FcntlArg::F_GETPIPE_SZ).map(|size| size as u32)
 }
 
 /// Sets the size of a pipe's buffer, bytes (`F_SETPIPE_SZ`).
 pub fn set_capacity(pipe: BorrowedFd<'_>, size: u32) -> Result<(), Errno> {
     let size = i32::try_from(size).map_err(|_| Errno::EINVAL)?;
-    // SAFETY: no pointers.
-    Errno::result(unsafe { libc::fcntl(pipe.as_raw_fd(), libc::F_SETPIPE_SZ, size) }).map(drop)
+    fcntl(pipe, FcntlArg::F_SETPIPE_SZ(size)).map(drop)
 }
 
 /// Number of bytes that a read would find (`FIONREAD`).
 pub fn filled(pipe: BorrowedFd<'_>) -> Result<usize, Errno> {
-    let mut count: i32 = 0;
-    // SAFETY: `count` outlives the call and has the size that the request tells.
-    let got = unsafe { libc::ioctl(pipe.as_raw_fd(), libc::FIONREAD, &raw mut count) };
-    Errno::result(got).map(|_| count.max(0) as usize)
+    crate::socket::queued(pipe, false)
 }
 
 /// Copies up to `length` bytes from one pipe into another. They stay in the first pipe.

@@ -4,17 +4,14 @@
 //! io_uring(7), the kernel puts the result into shared memory. A process that was forked after [`Recorder::new`] finds
 //! it there.
 
+use crate::memory::own_mapping::{OwnMapping, READ_WRITE};
 use crate::rw_flags::NOWAIT;
 use io_uring::{IoUring, opcode, squeue, types};
-use nix::sys::mman::{MapFlags, ProtFlags, mmap_anonymous, munmap};
 use std::io;
-use std::num::NonZeroUsize;
 use std::os::fd::{AsRawFd, BorrowedFd};
-use std::ptr::NonNull;
 
 /// Most bytes of one call.
 const ROOM: usize = 1 << 20;
-const LENGTH: NonZeroUsize = NonZeroUsize::new(size_of::<Record>()).expect("it has fields");
 
 /// Numbers by which the caller identifies a call.
 pub type Label = [u64; 5];
@@ -27,27 +24,23 @@ struct Record {
 
 /// See the module. Only one of the processes that have it may use it at a time.
 pub struct Recorder {
+    record: OwnMapping,
     ring: IoUring,
-    record: NonNull<Record>,
     /// A call waits in the ring, which must never be made.
     is_broken: bool,
 }
 
-// SAFETY: the mapping belongs to this value alone, and all access to it needs `&mut self`.
-unsafe impl Send for Recorder {}
-
 impl Recorder {
     /// Fails where io_uring is turned off.
     pub fn new() -> io::Result<Recorder> {
-        let (ring, rights) = (IoUring::new(1)?, ProtFlags::PROT_READ | ProtFlags::PROT_WRITE);
-        // SAFETY: a new mapping, at an address that the kernel chooses.
-        let record = unsafe { mmap_anonymous(None, LENGTH, rights, MapFlags::MAP_SHARED) }?.cast();
+        let ring = IoUring::new(1)?;
+        let record = OwnMapping::new(None, size_of::<Record>(), READ_WRITE, libc::MAP_SHARED)?;
         Ok(Recorder { ring, record, is_broken: false })
     }
 
     fn record(&mut self) -> &mut Record {
         // SAFETY: the mapping lives as long as `self`, any bytes are a `Record`, and no call is under way.
-        unsafe { self.record.as_mut() }
+        unsafe { &mut *self.record.start().cast() }
     }
 
     /// Reads without waiting. `EOPNOTSUPP`: nothing was done, and the caller has to use another way.
@@ -99,13 +92,6 @@ impl Recorder {
             let _ = self.ring.submit_and_wait(1);
         }
         Err(io::Error::from_raw_os_error(libc::EOPNOTSUPP))
-    }
-}
-
-impl Drop for Recorder {
-    fn drop(&mut self) {
-        // SAFETY: the mapping of `new`, to which no reference is left.
-        let _ = unsafe { munmap(self.record.cast(), LENGTH.get()) };
     }
 }
 

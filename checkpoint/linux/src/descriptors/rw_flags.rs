@@ -32,10 +32,6 @@ pub fn copy_range(
     offset_out: i64,
     length: usize,
 ) -> io::Result<usize> {
-    let (mut offset_in, mut offset_out) = (offset_in, offset_out);
-    // SAFETY: both offsets are live and writable for the call, the descriptors are open.
-    let copied = unsafe {
-        libc::copy_file_range(from.as_raw_fd(), &mut offset_in, to.as_raw_fd(), &mut offset_out, length, 0)
-    };
-    usize::try_from(copied).map_err(|_| io::Error::last_os_error())
+    let (mut offset_in, mut offset_out) = (offset_in as u64, offset_out as u64);
+    Ok(rustix::fs::copy_file_range(from, Some(&mut offset_in), to, Some(&mut offset_out), length)?)
 }

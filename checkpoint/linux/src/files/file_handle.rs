@@ -1,7 +1,7 @@
 //! Names of files that need no open descriptor: name_to_handle_at(2), open_by_handle_at(2).
 
 use std::io;
-use std::os::fd::{AsRawFd, BorrowedFd, FromRawFd, OwnedFd};
+use std::os::fd::{AsRawFd, BorrowedFd, OwnedFd};
 
 /// Length of the longest handle that the kernel makes (`MAX_HANDLE_SZ`).
 const MAX: usize = 128;
@@ -77,8 +77,7 @@ pub fn open(mount: BorrowedFd<'_>, handle: &FileHandle, flags: i32) -> io::Resul
     if fd < 0 {
         return Err(io::Error::last_os_error());
     }
-    // SAFETY: a descriptor the kernel has just made for us.
-    Ok(unsafe { OwnedFd::from_raw_fd(fd as i32) })
+    Ok(crate::fd::own(fd as i32))
 }
 
 #[cfg(test)]

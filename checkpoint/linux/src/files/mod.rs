@@ -11,6 +11,5 @@ pub mod mounts;
 pub mod path_call;
 pub mod private_fds;
 pub mod quota;
-pub mod reflink;
 pub mod stat_cache;
 pub mod xattr;

@@ -3,11 +3,11 @@
 //! A page fault for which no huge page is left raises SIGBUS. So pages are made by `MADV_POPULATE_WRITE` (madvise(2),
 //! Linux 5.14) before they are written, which returns an error instead.
 
+use crate::memory::own_mapping::{OwnMapping, READ_WRITE};
 use nix::errno::Errno;
 use std::ffi::c_void;
 use std::fs;
-use std::os::fd::{AsRawFd, BorrowedFd};
-use std::ptr::null_mut;
+use std::os::fd::BorrowedFd;
 
 const MADV_POPULATE_WRITE: libc::c_int = 23;
 
@@ -31,10 +31,7 @@ pub fn available(page_shift: u8) -> Option<u64> {
 
 /// A part of a file of huge pages, mapped in this process. No pages are reserved for it.
 #[derive(Debug)]
-pub struct Window {
-    at: *mut c_void,
-    length: usize,
-}
+pub struct Window(OwnMapping);
 
 impl Window {
     /// Maps pages of the file for reading.
@@ -43,31 +40,18 @@ impl Window {
     }
 
     fn shared(file: BorrowedFd<'_>, offset: u64, length: u64) -> Result<Window, Errno> {
-        Window::map(file, offset, length, libc::PROT_READ | libc::PROT_WRITE, libc::MAP_SHARED)
+        Window::map(file, offset, length, READ_WRITE, libc::MAP_SHARED)
     }
 
     fn map(file: BorrowedFd<'_>, offset: u64, length: u64, prot: i32, kind: i32) -> Result<Window, Errno> {
         let length = usize::try_from(length).map_err(|_| Errno::EINVAL)?;
         let offset = i64::try_from(offset).map_err(|_| Errno::EINVAL)?;
-        let flags = kind | libc::MAP_NORESERVE;
-        // SAFETY: a new mapping where the kernel finds room: no memory of ours is touched.
-        let at = unsafe { libc::mmap(null_mut(), length, prot, flags, file.as_raw_fd(), offset) };
-        match at == libc::MAP_FAILED {
-            true => Err(Errno::last()),
-            false => Ok(Window { at, length }),
-        }
+        OwnMapping::new(Some((file, offset)), length, prot, kind | libc::MAP_NORESERVE).map(Window)
     }
 
     /// First address of the mapping.
     pub fn address(&self) -> u64 {
-        self.at as u64
-    }
-}
-
-impl Drop for Window {
-    fn drop(&mut self) {
-        // SAFETY: mapped by `map`, and nothing points into it.
-        unsafe { libc::munmap(self.at, self.length) };
+        self.0.start() as u64
     }
 }
 
@@ -81,12 +65,12 @@ pub(super) fn populate(at: *mut c_void, length: usize) -> Result<(), Errno> {
 /// Writes into a file of huge pages, for which there is no write(2). The range must lie within the file.
 pub fn write(file: BorrowedFd<'_>, page_shift: u8, offset: u64, bytes: &[u8]) -> Result<(), Errno> {
     let (first, length) = pages_around(page_shift, offset, bytes.len() as u64)?;
-    let window = Window::shared(file, first, length)?;
-    populate(window.at, window.length)?;
+    let Window(window) = Window::shared(file, first, length)?;
+    populate(window.start().cast(), window.length())?;
     // SAFETY: the window reaches from `first`, at or below `offset`, over all of the bytes; the bytes are of this
     // program, and no reference into the window exists.
     unsafe {
-        let to = window.at.cast::<u8>().add((offset - first) as usize);
+        let to = window.start().add((offset - first) as usize);
         std::ptr::copy_nonoverlapping(bytes.as_ptr(), to, bytes.len());
     }
     Ok(())
@@ -96,8 +80,8 @@ pub fn write(file: BorrowedFd<'_>, page_shift: u8, offset: u64, bytes: &[u8]) ->
 pub fn make(file: BorrowedFd<'_>, page_shift: u8, offset: u64, length: u64) -> Result<(), Errno> {
     let (first, length) = pages_around(page_shift, offset, length)?;
     for at in (first..first + length).step_by(1 << page_shift) {
-        let window = Window::shared(file, at, 1 << page_shift)?;
-        populate(window.at, window.length)?;
+        let Window(window) = Window::shared(file, at, 1 << page_shift)?;
+        populate(window.start().cast(), window.length())?;
     }
     Ok(())
 }

@@ -1,6 +1,7 @@
 //! Pages and shared memory, of this process and of others.
 
 pub mod huge_pages;
+pub(crate) mod own_mapping;
 pub mod pagemap_scan;
 mod parallel;
 pub mod process_vm;

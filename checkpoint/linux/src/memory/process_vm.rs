@@ -1,5 +1,6 @@
 //! process_vm_readv(2) and process_vm_writev(2).
 
+use crate::memory::own_mapping::OwnMapping;
 use nix::errno::Errno;
 use parking_lot::{Mutex, MutexGuard};
 use std::fs::File;
@@ -87,13 +88,10 @@ pub fn write(pid: i32, addr: u64, buf: &[u8]) -> Result<(), Errno> {
 pub fn only_tracers_force() -> bool {
     static ANSWER: OnceLock<bool> = OnceLock::new();
     *ANSWER.get_or_init(|| {
-        let (page, flags) = (4096, libc::MAP_PRIVATE | libc::MAP_ANONYMOUS);
-        // SAFETY: a new mapping at a place of the kernel's choice.
-        let closed = unsafe { libc::mmap(std::ptr::null_mut(), page, libc::PROT_NONE, flags, -1, 0) };
-        let read = File::open("/proc/self/mem").and_then(|mem| mem.read_exact_at(&mut [0], closed as u64));
-        // SAFETY: nothing refers to that mapping. If it was not made, the call fails.
-        unsafe { libc::munmap(closed, page) };
-        read.is_err()
+        let Ok(closed) = OwnMapping::new(None, 4096, libc::PROT_NONE, libc::MAP_PRIVATE) else { return true };
+        File::open("/proc/self/mem")
+            .and_then(|mem| mem.read_exact_at(&mut [0], closed.start() as u64))
+            .is_err()
     })
 }
 

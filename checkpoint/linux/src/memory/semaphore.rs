@@ -1,10 +1,10 @@
 //! The memory of a POSIX semaphore (sem_overview(7)), which this process uses in place of another one.
 
+use crate::memory::own_mapping::{OwnMapping, READ_WRITE};
 use nix::errno::Errno;
 use nix::fcntl::{FcntlArg, fcntl};
 use nix::sys::stat::fstat;
-use std::os::fd::{AsRawFd, BorrowedFd, OwnedFd};
-use std::ptr::null_mut;
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::sync::atomic::AtomicU64;
 
 /// Length of a semaphore's file, bytes.
@@ -13,7 +13,7 @@ pub const SIZE: u64 = size_of::<libc::sem_t>() as u64;
 /// A semaphore that is mapped into this process.
 #[derive(Debug)]
 pub struct Semaphore {
-    start: usize,
+    mapping: OwnMapping,
     file: OwnedFd,
 }
 
@@ -45,11 +45,8 @@ impl Semaphore {
     /// Maps a file, and marks it for [`is_served`] as long as this open file description lives.
     pub fn map(file: OwnedFd) -> Result<Semaphore, Errno> {
         fcntl(&file, FcntlArg::F_OFD_SETLK(&mark(libc::F_RDLCK)))?;
-        let rights = libc::PROT_READ | libc::PROT_WRITE;
-        // SAFETY: a new mapping where the kernel finds room: no memory of ours is touched.
-        let start =
-            unsafe { libc::mmap(null_mut(), SIZE as usize, rights, libc::MAP_SHARED, file.as_raw_fd(), 0) };
-        Ok(Semaphore { start: Errno::result(start)? as usize, file })
+        let mapping = OwnMapping::new(Some((file.as_fd(), 0)), SIZE as usize, READ_WRITE, libc::MAP_SHARED)?;
+        Ok(Semaphore { mapping, file })
     }
 
     /// The eight bytes that contain this offset. `EFAULT`: the file is shorter.
@@ -58,7 +55,7 @@ impl Semaphore {
             return Err(Errno::EFAULT);
         }
         // SAFETY: aligned, and inside of the mapping, which lives as long as `self`. This process has no other way to these bytes.
-        Ok(unsafe { AtomicU64::from_ptr((self.start + (offset & !7) as usize) as *mut u64) })
+        Ok(unsafe { AtomicU64::from_ptr(self.mapping.start().add((offset & !7) as usize).cast()) })
     }
 
     /// Sleeps until a wake-up, if the four bytes at `offset` have this value (futex(2)).
@@ -73,16 +70,9 @@ impl Semaphore {
 
     fn futex(&self, offset: u64, operation: i32, value: u32) -> Result<u64, Errno> {
         self.word(offset)?;
+        let at = self.mapping.start().wrapping_add(offset as usize);
         // SAFETY: these two operations write no memory, and the time-out is null.
-        let result =
-            unsafe { libc::syscall(libc::SYS_futex, self.start + offset as usize, operation, value, 0usize) };
+        let result = unsafe { libc::syscall(libc::SYS_futex, at, operation, value, 0usize) };
         Errno::result(result).map(|count| count as u64)
-    }
-}
-
-impl Drop for Semaphore {
-    fn drop(&mut self) {
-        // SAFETY: mapped by `map`, and no reference into it outlives `self`.
-        unsafe { libc::munmap(self.start as *mut libc::c_void, SIZE as usize) };
     }
 }

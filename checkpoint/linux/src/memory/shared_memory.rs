@@ -2,10 +2,11 @@
 
 use crate::huge_pages;
 use crate::mapping::PAGE_SHIFT;
+use crate::memory::own_mapping::OwnMapping;
 use nix::errno::Errno;
 use std::fs::{File, OpenOptions};
 use std::io;
-use std::os::fd::AsRawFd;
+use std::os::fd::AsFd;
 use std::ptr::{null, null_mut};
 
 /// Makes `MAP_SHARED|MAP_ANONYMOUS` memory of `size` bytes, in pages of this size, and opens the kernel's file behind
@@ -17,57 +18,40 @@ pub fn anonymous(size: u64, page_shift: u8) -> io::Result<File> {
     let length = length.filter(|&length| length > 0).ok_or(Errno::EINVAL)?;
     let huge =
         if page_shift == PAGE_SHIFT { 0 } else { libc::MAP_HUGETLB | huge_pages::size_flag(page_shift) };
-    let flags = libc::MAP_SHARED | libc::MAP_ANONYMOUS | libc::MAP_NORESERVE | huge;
-    // SAFETY: a new mapping where the kernel finds room: no memory of ours is touched.
-    let at = unsafe { libc::mmap(null_mut(), length, libc::PROT_NONE, flags, -1, 0) };
-    if at == libc::MAP_FAILED {
-        return Err(io::Error::last_os_error());
-    }
-    let start = at as usize;
+    let mapping =
+        OwnMapping::new(None, length, libc::PROT_NONE, libc::MAP_SHARED | libc::MAP_NORESERVE | huge)?;
+    let start = mapping.start() as usize;
     let path = format!("/proc/self/map_files/{start:x}-{:x}", start + length);
-    let file = OpenOptions::new().read(true).write(true).open(path);
-    // SAFETY: the mapping made above, to which nothing points.
-    unsafe { libc::munmap(at, length) };
-    file
+    OpenOptions::new().read(true).write(true).open(path)
 }
 
 /// A private mapping of others' memory that this process never reads. Only its page table is of use.
 #[derive(Debug)]
-pub struct Unread {
-    start: u64,
-    length: u64,
-}
+pub struct Unread(OwnMapping);
 
 impl Unread {
     /// Maps the first bytes of a file, without any page.
     pub fn of(file: &File, length: u64) -> io::Result<Unread> {
-        // SAFETY: a new mapping where the kernel finds room: no memory of ours is touched.
-        let at = unsafe {
-            libc::mmap(null_mut(), length as usize, libc::PROT_READ, libc::MAP_PRIVATE, file.as_raw_fd(), 0)
-        };
-        if at == libc::MAP_FAILED {
-            return Err(io::Error::last_os_error());
-        }
-        Ok(Unread { start: at as u64, length })
+        Ok(Unread(OwnMapping::new(
+            Some((file.as_fd(), 0)),
+            length as usize,
+            libc::PROT_READ,
+            libc::MAP_PRIVATE,
+        )?))
     }
 
     /// The first address.
     pub fn start(&self) -> u64 {
-        self.start
+        self.0.start() as u64
     }
 
     /// Puts the pages between two offsets into the page table, as far as possible. The kernel may add their neighbours.
     pub fn populate(&self, from: u64, to: u64) {
-        let length = to.min(self.length).saturating_sub(from) as usize;
+        let length = to.min(self.0.length() as u64).saturating_sub(from) as usize;
         // SAFETY: this advice changes no contents.
-        unsafe { libc::madvise((self.start + from) as *mut libc::c_void, length, libc::MADV_POPULATE_READ) };
-    }
-}
-
-impl Drop for Unread {
-    fn drop(&mut self) {
-        // SAFETY: mapped by `of`, and nothing points into it.
-        unsafe { libc::munmap(self.start as *mut libc::c_void, self.length as usize) };
+        unsafe {
+            libc::madvise((self.start() + from) as *mut libc::c_void, length, libc::MADV_POPULATE_READ)
+        };
     }
 }
 

@@ -8,6 +8,7 @@
 //! If a page was dropped, and only read again, the kernel's page of zeros takes its place, without a mark. So pages of
 //! zeros are reported too.
 
+use super::own_mapping::{OwnMapping, READ_WRITE};
 use super::parallel;
 use crate::mapping::PAGE;
 use crate::pagemap_scan::entries::{self, categories_of, populated};
@@ -43,27 +44,20 @@ pub fn is_there() -> bool {
 
 /// The entry of a new page of this process. `written` says whether the page is written, or only read.
 fn entry_of_a_page(written: bool) -> io::Result<u64> {
-    let (prot, flags) = (libc::PROT_READ | libc::PROT_WRITE, libc::MAP_PRIVATE | libc::MAP_ANONYMOUS);
-    // SAFETY: new memory, which nobody else has; it is touched before it is unmapped, and not after that.
+    let page = OwnMapping::new(None, PAGE as usize, READ_WRITE, libc::MAP_PRIVATE)?;
+    let (first, mut entry) = (page.start(), [0; 8]);
+    // SAFETY: new memory, which nobody else has.
     unsafe {
-        let page = libc::mmap(std::ptr::null_mut(), PAGE as usize, prot, flags, -1, 0);
-        if page == libc::MAP_FAILED {
-            return Err(io::Error::last_os_error());
-        }
         // The page may have become one mapping with its neighbours, where a read would bring a huge page of zeros.
-        libc::madvise(page, PAGE as usize, libc::MADV_NOHUGEPAGE);
-        let first = page.cast::<u8>();
+        libc::madvise(first.cast(), PAGE as usize, libc::MADV_NOHUGEPAGE);
         if written {
             first.write_volatile(1);
         } else {
             std::hint::black_box(first.read_volatile());
         }
-        let mut entry = [0; 8];
-        let pagemap = File::open("/proc/self/pagemap");
-        let read = pagemap.and_then(|file| file.read_exact_at(&mut entry, page as u64 / PAGE * 8));
-        libc::munmap(page, PAGE as usize);
-        read.map(|()| u64::from_le_bytes(entry))
     }
+    File::open("/proc/self/pagemap")?.read_exact_at(&mut entry, first as u64 / PAGE * 8)?;
+    Ok(u64::from_le_bytes(entry))
 }
 
 /// The marks of one process.

@@ -67,7 +67,7 @@ pub fn present_pages(
     pages: u64,
     there: u64,
 ) -> Result<Vec<u64>, Errno> {
-    let uffd = open()?;
+    let uffd = set_up(make(libc::O_CLOEXEC | UFFD_USER_MODE_ONLY)?, UFFD_FEATURE_MINOR_HUGETLBFS)?;
     let mut found = Vec::new();
     let in_window = WINDOW >> page_shift;
     let mut first = 0;
@@ -75,9 +75,10 @@ pub fn present_pages(
         let count = (pages - first).min(in_window);
         // A private mapping needs no right to write, and does not change the file.
         let window = Window::private(file, first << page_shift, count << page_shift)?;
-        register(&uffd, &window, count << page_shift)?;
+        let start = window.address();
+        register(&uffd, start, start + (count << page_shift), UFFDIO_REGISTER_MODE_MINOR)?;
         for number in 0..count {
-            if is_there(&uffd, window.address() + (number << page_shift), 1 << page_shift)? {
+            if is_there(&uffd, start + (number << page_shift), 1 << page_shift)? {
                 found.push(first + number);
             }
         }
@@ -86,26 +87,24 @@ pub fn present_pages(
     Ok(found)
 }
 
-fn open() -> Result<OwnedFd, Errno> {
-    let uffd = make(libc::O_CLOEXEC | UFFD_USER_MODE_ONLY)?;
-    let mut api = Api { api: UFFD_API, features: UFFD_FEATURE_MINOR_HUGETLBFS, ioctls: 0 };
+fn set_up(uffd: OwnedFd, features: u64) -> Result<OwnedFd, Errno> {
+    let mut api = Api { api: UFFD_API, features, ioctls: 0 };
     // SAFETY: the structure outlives the call.
     Errno::result(unsafe { libc::ioctl(uffd.as_raw_fd(), UFFDIO_API, &raw mut api) })?;
     Ok(uffd)
 }
 
-fn register(uffd: &OwnedFd, window: &Window, len: u64) -> Result<(), Errno> {
-    let mode = UFFDIO_REGISTER_MODE_MINOR;
-    let mut range = Register { start: window.address(), len, mode, ioctls: 0 };
-    // SAFETY: the structure outlives the call; the window is nobody's memory, and is not touched while it is
-    // registered.
+fn register(uffd: &OwnedFd, start: u64, end: u64, mode: u64) -> Result<(), Errno> {
+    let mut range = Register { start, len: end - start, mode, ioctls: 0 };
+    // SAFETY: the structure outlives the call, which changes no contents. Writes go through as before, missing pages are made
+    // by whoever has the descriptor, and a window is not touched while it is registered.
     Errno::result(unsafe { libc::ioctl(uffd.as_raw_fd(), UFFDIO_REGISTER, &raw mut range) })?;
     Ok(())
 }
 
 fn is_there(uffd: &OwnedFd, start: u64, len: u64) -> Result<bool, Errno> {
     let mut page = Continue { start, len, mode: UFFDIO_CONTINUE_MODE_DONTWAKE, mapped: 0 };
-    // SAFETY: as above.
+    // SAFETY: the structure outlives the call; the window is nobody's memory.
     let done = Errno::result(unsafe { libc::ioctl(uffd.as_raw_fd(), UFFDIO_CONTINUE, &raw mut page) });
     match done {
         Ok(_) => Ok(true),
@@ -136,35 +135,25 @@ pub fn make(flags: libc::c_int) -> Result<OwnedFd, Errno> {
     Ok(crate::fd::own(uffd as i32))
 }
 
-fn register_writes(uffd: &OwnedFd, start: u64, end: u64) -> Result<(), Errno> {
-    let mut range = Register { start, len: end - start, mode: UFFDIO_REGISTER_MODE_WP, ioctls: 0 };
-    // SAFETY: the structure outlives the call; writes to the memory go through as before.
-    Errno::result(unsafe { libc::ioctl(uffd.as_raw_fd(), UFFDIO_REGISTER, &raw mut range) })?;
-    Ok(())
-}
-
 impl Tracking {
     /// Takes a userfaultfd that the process has made with [`TRACKING_FLAGS`], and that is not set up yet. `EINVAL`: the
     /// kernel cannot track (before Linux 6.7).
     pub fn with(uffd: OwnedFd) -> Result<Tracking, Errno> {
         let features = UFFD_FEATURE_WP_ASYNC | UFFD_FEATURE_WP_UNPOPULATED | UFFD_FEATURE_WP_HUGETLBFS_SHMEM;
-        let mut api = Api { api: UFFD_API, features, ioctls: 0 };
-        // SAFETY: the structure outlives the call.
-        Errno::result(unsafe { libc::ioctl(uffd.as_raw_fd(), UFFDIO_API, &raw mut api) })?;
-        Ok(Tracking(uffd))
+        set_up(uffd, features).map(Tracking)
     }
 
     /// Registers the mappings in a range. Nothing is armed yet. `EINVAL` or `ENOMEM`: nothing is mapped there. `EBUSY`:
     /// a part belongs to another userfaultfd. `EPERM`: a shared mapping cannot be written. `ESRCH`: the last process
     /// with this memory has ended, or runs another program.
     pub fn register(&self, start: u64, end: u64) -> Result<(), Errno> {
-        register_writes(&self.0, start, end)
+        register(&self.0, start, end, UFFDIO_REGISTER_MODE_WP)
     }
 
     /// Disarms the pages of a registered range.
     pub fn disarm(&self, start: u64, end: u64) -> Result<(), Errno> {
         let mut range = WriteProtect { start, len: end - start, mode: 0 };
-        // SAFETY: as above.
+        // SAFETY: the structure outlives the call.
         Errno::result(unsafe { libc::ioctl(self.0.as_raw_fd(), UFFDIO_WRITEPROTECT, &raw mut range) })?;
         Ok(())
     }
@@ -173,9 +162,7 @@ impl Tracking {
     pub fn number(&self) -> i32 {
         self.0.as_raw_fd()
     }
-}
 
-impl Tracking {
     /// Tracks the memory of this process itself.
     pub fn of_this_process() -> Result<Tracking, Errno> {
         make(TRACKING_FLAGS).and_then(Tracking::with)
@@ -215,13 +202,6 @@ const UFFDIO_COPY_MODE_DONTWAKE: u64 = 1;
 /// Arms the pages.
 const UFFDIO_COPY_MODE_WP: u64 = 1 << 1;
 
-fn register_missing(uffd: &OwnedFd, start: u64, end: u64) -> Result<(), Errno> {
-    let mut range = Register { start, len: end - start, mode: UFFDIO_REGISTER_MODE_MISSING, ioctls: 0 };
-    // SAFETY: the structure outlives the call; pages that are missed are made by whoever has the descriptor.
-    Errno::result(unsafe { libc::ioctl(uffd.as_raw_fd(), UFFDIO_REGISTER, &raw mut range) })?;
-    Ok(())
-}
-
 fn copy(uffd: &OwnedFd, addr: u64, bytes: &[u8], mode: u64) -> Result<usize, Errno> {
     let (src, len) = (bytes.as_ptr() as u64, bytes.len() as u64);
     let mut pages = Copy { dst: addr, src, len, mode, copy: 0 };
@@ -238,10 +218,7 @@ fn copy(uffd: &OwnedFd, addr: u64, bytes: &[u8], mode: u64) -> Result<usize, Err
 impl Filling {
     /// Takes a userfaultfd that the process has made with [`TRACKING_FLAGS`], and that is not set up yet.
     pub fn with(uffd: OwnedFd) -> Result<Filling, Errno> {
-        let mut api = Api { api: UFFD_API, features: 0, ioctls: 0 };
-        // SAFETY: the structure outlives the call.
-        Errno::result(unsafe { libc::ioctl(uffd.as_raw_fd(), UFFDIO_API, &raw mut api) })?;
-        Ok(Filling { uffd, arms: false })
+        Ok(Filling { uffd: set_up(uffd, 0)?, arms: false })
     }
 
     /// Takes such a userfaultfd, and arms pages when they are made. So [`Filling::tracking`] can find later which of
@@ -254,10 +231,8 @@ impl Filling {
     /// Registers private anonymous memory. Unless pages are armed, only [`Filling::copy`] makes missing pages from here
     /// on: a thread that touches one waits, and a write from outside fails.
     pub fn register(&self, start: u64, end: u64) -> Result<(), Errno> {
-        match self.arms {
-            true => register_writes(&self.uffd, start, end),
-            false => register_missing(&self.uffd, start, end),
-        }
+        let mode = if self.arms { UFFDIO_REGISTER_MODE_WP } else { UFFDIO_REGISTER_MODE_MISSING };
+        register(&self.uffd, start, end, mode)
     }
 
     /// Lets missing pages of a range be made as in any other memory again. If pages are armed, this is so already.
@@ -335,15 +310,12 @@ impl Faults {
             | UFFD_FEATURE_EVENT_REMAP
             | UFFD_FEATURE_EVENT_REMOVE
             | UFFD_FEATURE_EVENT_UNMAP;
-        let mut api = Api { api: UFFD_API, features, ioctls: 0 };
-        // SAFETY: the structure outlives the call.
-        Errno::result(unsafe { libc::ioctl(uffd.as_raw_fd(), UFFDIO_API, &raw mut api) })?;
-        Ok(Faults(uffd))
+        set_up(uffd, features).map(Faults)
     }
 
     /// Registers private anonymous memory. A thread that touches a missing page waits for it.
     pub fn register(&self, start: u64, end: u64) -> Result<(), Errno> {
-        register_missing(&self.0, start, end)
+        register(&self.0, start, end, UFFDIO_REGISTER_MODE_MISSING)
     }
 
     /// Makes pages like [`Filling::copy`], and wakes the threads that wait for them. `EAGAIN`: the process is changing

@@ -3,7 +3,6 @@
 //! Since Linux 6.15 a pidfd keeps the status after the parent has waited for it ([`of_pidfd`]). Older kernels only tell
 //! it at the moment of the exit, through the process events connector ([`Exits`]).
 
-use crate::fd::own;
 use nix::errno::Errno;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
 
@@ -51,10 +50,8 @@ impl Exits {
     /// # Errors
     /// The caller lacks `CAP_NET_ADMIN`, is in another network namespace, or the kernel has no connector.
     pub fn listen() -> Result<Exits, Errno> {
-        let kind = libc::SOCK_DGRAM | libc::SOCK_CLOEXEC | libc::SOCK_NONBLOCK;
-        // SAFETY: no pointers.
-        let socket = Errno::result(unsafe { libc::socket(libc::AF_NETLINK, kind, libc::NETLINK_CONNECTOR) })?;
-        let socket = own(socket);
+        let kind = libc::SOCK_DGRAM | libc::SOCK_NONBLOCK;
+        let socket = crate::socket::make(libc::AF_NETLINK, kind, libc::NETLINK_CONNECTOR)?;
         nix::sys::socket::bind(socket.as_raw_fd(), &nix::sys::socket::NetlinkAddr::new(0, CONNECTOR))?;
         // Forks and execs come as well. This is room for some 10,000 events.
         nix::sys::socket::setsockopt(&socket, nix::sys::socket::sockopt::RcvBufForce, &(4 << 20))?;

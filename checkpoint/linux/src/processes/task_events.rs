@@ -5,10 +5,11 @@
 //! while somebody has asked for them. The processes themselves are not touched, and show no difference. PIDs are those
 //! of the reader's PID namespace.
 
+use crate::memory::own_mapping::{OwnMapping, READ_WRITE};
 use nix::errno::Errno;
 use std::io;
-use std::os::fd::{AsFd, AsRawFd, BorrowedFd, FromRawFd, OwnedFd};
-use std::ptr::{NonNull, read_volatile, write_volatile};
+use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
+use std::ptr::{read_volatile, write_volatile};
 use std::sync::atomic::{Ordering, fence};
 
 /// Length of one buffer's data in pages, a power of two. It has room for some 4,000 beginnings and ends of threads.
@@ -86,18 +87,8 @@ pub struct TaskEvents {
 
 #[derive(Debug)]
 struct Buffer {
+    mapping: OwnMapping,
     event: OwnedFd,
-    start: NonNull<u8>,
-}
-
-// SAFETY: the mapping belongs to the buffer alone, and is read and written through `&mut` only.
-unsafe impl Send for Buffer {}
-
-impl Drop for Buffer {
-    fn drop(&mut self) {
-        // SAFETY: `start` is a mapping of this length that nobody else knows.
-        unsafe { libc::munmap(self.start.as_ptr().cast(), PAGE + DATA) };
-    }
 }
 
 impl TaskEvents {
@@ -175,22 +166,14 @@ impl Buffer {
         let event = Errno::result(unsafe {
             libc::syscall(libc::SYS_perf_event_open, &attributes, -1, cpu, -1, PERF_FLAG_FD_CLOEXEC)
         })?;
-        // SAFETY: a descriptor that the kernel has just made for us.
-        let event = unsafe { OwnedFd::from_raw_fd(event as i32) };
-        let prot = libc::PROT_READ | libc::PROT_WRITE;
-        // SAFETY: a new mapping, where the kernel finds room.
-        let start = unsafe {
-            libc::mmap(std::ptr::null_mut(), PAGE + DATA, prot, libc::MAP_SHARED, event.as_raw_fd(), 0)
-        };
-        match NonNull::new(start.cast::<u8>()) {
-            Some(start) if start.as_ptr().cast() != libc::MAP_FAILED => Ok(Buffer { event, start }),
-            _ => Err(io::Error::last_os_error()),
-        }
+        let event = crate::fd::own(event as i32);
+        let mapping = OwnMapping::new(Some((event.as_fd(), 0)), PAGE + DATA, READ_WRITE, libc::MAP_SHARED)?;
+        Ok(Buffer { mapping, event })
     }
 
     /// Moves the recorded forks into `forks`. Returns whether some were lost.
     fn take(&mut self, forks: &mut Vec<Fork>) -> bool {
-        let start = self.start.as_ptr();
+        let start = self.mapping.start();
         // SAFETY: both words lie in the first page of the mapping, aligned; the kernel writes the head.
         let (head, mut tail) = unsafe {
             (

@@ -6,14 +6,11 @@
 pub mod polled;
 
 use crate::fd;
+use crate::memory::own_mapping::{OwnMapping, READ_WRITE};
 use nix::errno::Errno;
 use nix::sys::memfd::{MFdFlags, memfd_create};
-use nix::sys::mman::{MapFlags, ProtFlags, mmap, munmap};
 use serde::{Deserialize, Serialize};
-use std::ffi::c_void;
-use std::num::NonZeroUsize;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
-use std::ptr::NonNull;
 use std::sync::OnceLock;
 
 /// Number of requests that a ring holds. It holds twice as many results.
@@ -201,44 +198,27 @@ fn enter(ring: BorrowedFd<'_>, count: u32) -> Result<u32, Errno> {
 }
 
 /// A part of a ring, mapped into this process.
-struct Mapped {
-    start: NonNull<c_void>,
-    length: usize,
-}
+struct Mapped(OwnMapping);
 
 impl Mapped {
     fn of(ring: BorrowedFd<'_>, (offset, length): (u64, usize)) -> Result<Mapped, Errno> {
-        let (size, rights) =
-            (NonZeroUsize::new(length).ok_or(Errno::EINVAL)?, ProtFlags::PROT_READ | ProtFlags::PROT_WRITE);
-        // SAFETY: a new mapping, at an address that the kernel chooses.
-        let start = unsafe { mmap(None, size, rights, MapFlags::MAP_SHARED, ring, offset as i64) }?;
-        Ok(Mapped { start, length })
+        OwnMapping::new(Some((ring, offset as i64)), length, READ_WRITE, libc::MAP_SHARED).map(Mapped)
     }
 
     /// Has the kernel copy the bytes: another process' ring may be smaller than it seemed, and a load would get SIGBUS.
     fn read(&self) -> Result<Vec<u8>, Errno> {
-        let (copy, mut bytes) = (memfd_create(c"uring", MFdFlags::MFD_CLOEXEC)?, vec![0; self.length]);
+        let (copy, mut bytes) = (memfd_create(c"uring", MFdFlags::MFD_CLOEXEC)?, vec![0; self.0.length()]);
         // SAFETY: the kernel checks the range.
-        Errno::result(unsafe { libc::write(copy.as_raw_fd(), self.start.as_ptr(), self.length) })?;
-        if nix::sys::uio::pread(&copy, &mut bytes, 0)? == self.length {
-            Ok(bytes)
-        } else {
-            Err(Errno::EFAULT)
-        }
+        Errno::result(unsafe { libc::write(copy.as_raw_fd(), self.0.start().cast(), bytes.len()) })?;
+        let got = nix::sys::uio::pread(&copy, &mut bytes, 0)?;
+        if got == bytes.len() { Ok(bytes) } else { Err(Errno::EFAULT) }
     }
 
     /// Writes into a ring that was just made.
     fn write(&mut self, at: u32, bytes: &[u8]) {
-        assert!(at as usize + bytes.len() <= self.length);
+        assert!(at as usize + bytes.len() <= self.0.length());
         // SAFETY: the range is within the mapping, to which no reference exists.
-        unsafe { self.start.cast::<u8>().as_ptr().add(at as usize).copy_from(bytes.as_ptr(), bytes.len()) };
-    }
-}
-
-impl Drop for Mapped {
-    fn drop(&mut self) {
-        // SAFETY: nothing points into the mapping.
-        let _ = unsafe { munmap(self.start, self.length) };
+        unsafe { self.0.start().add(at as usize).copy_from(bytes.as_ptr(), bytes.len()) };
     }
 }
 
@@ -249,8 +229,7 @@ mod tests {
     use nix::sys::eventfd::EventFd;
 
     fn copy_of(ring: &IoUring) -> OwnedFd {
-        fd::pidfd_getfd(fd::pidfd_open(std::process::id() as i32).expect("a pidfd").as_fd(), ring.as_raw_fd())
-            .expect("a copy")
+        fd::copy(ring.as_raw_fd()).expect("a copy")
     }
 
     #[test]

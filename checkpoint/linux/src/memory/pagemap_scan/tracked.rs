@@ -9,12 +9,11 @@ use super::{
     ARM, IS_FILE, IS_GUARD, IS_PFNZERO, IS_PRESENT, IS_SWAPPED, IS_TRACKED, IS_WRITTEN, PAGE, Part, Question,
     REGISTERED, Region, SOME, Scanner, all, all_by_one, ask, between,
 };
+use crate::memory::own_mapping::{OwnMapping, READ_WRITE};
 use crate::userfaultfd::Tracking;
 use crate::{kernel, memory::parallel};
 use nix::errno::Errno;
-use nix::sys::mman::{MapFlags, ProtFlags, mmap_anonymous, munmap};
 use std::fs::File;
-use std::num::NonZeroUsize;
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
@@ -208,27 +207,17 @@ fn tells_swapped() -> bool {
 
 /// Whether the kernel's quick answer has the ranges of shared memory that lack a page table. It is tried once, on new memory.
 fn tells_missing_tables() -> bool {
-    const LENGTH: NonZeroUsize = NonZeroUsize::new(2 * TABLE as usize).expect("not zero");
     static TELLS: OnceLock<bool> = OnceLock::new();
-    let is_told = |start: u64| {
+    let is_told = || {
+        let memory = OwnMapping::new(None, 2 * TABLE as usize, READ_WRITE, libc::MAP_SHARED).ok()?;
+        let start = (memory.start() as u64).next_multiple_of(TABLE);
         let tracking = Tracking::of_this_process().ok()?;
         tracking.register(start, start + TABLE).ok()?;
         let pagemap = File::open("/proc/self/pagemap").ok()?;
         let found = all(&pagemap, start, start + TABLE, &ONLY_WRITTEN).ok()?;
         Some(between(&found, start, start + TABLE).is_empty())
     };
-    *TELLS.get_or_init(|| {
-        let protection = ProtFlags::PROT_READ | ProtFlags::PROT_WRITE;
-        // SAFETY: a new mapping where the kernel finds room.
-        let Ok(at) = (unsafe { mmap_anonymous(None, LENGTH, protection, MapFlags::MAP_SHARED) }) else {
-            return false;
-        };
-        let start = (at.addr().get() as u64).next_multiple_of(TABLE);
-        let tells = is_told(start) == Some(true);
-        // SAFETY: that mapping, to which no reference exists.
-        let _ = unsafe { munmap(at, LENGTH.get()) };
-        tells
-    })
+    *TELLS.get_or_init(|| is_told() == Some(true))
 }
 
 #[cfg(test)]
@@ -241,11 +230,8 @@ mod tests {
         let Ok(tracking) = Tracking::of_this_process() else {
             return skips::skip_this("this kernel cannot arm pages (6.7), or userfaultfd is not allowed");
         };
-        let (prot, flags) = (libc::PROT_READ | libc::PROT_WRITE, libc::MAP_SHARED | libc::MAP_ANONYMOUS);
-        // SAFETY: new memory, which nobody else has, and which is never unmapped.
-        let at = unsafe { libc::mmap(std::ptr::null_mut(), 5 * TABLE as usize, prot, flags, -1, 0) };
-        assert_ne!(at, libc::MAP_FAILED);
-        let start = (at as u64).next_multiple_of(TABLE);
+        let memory = OwnMapping::new(None, 5 * TABLE as usize, READ_WRITE, libc::MAP_SHARED).expect("memory");
+        let start = (memory.start() as u64).next_multiple_of(TABLE);
         let (end, page) = (start + 4 * TABLE, |number: u64| start + number * PAGE);
         // SAFETY: inside that memory, to which no reference exists.
         let write = |number: u64| unsafe { (page(number) as *mut u8).write_volatile(1) };
