@@ -117,7 +117,10 @@ mod tests {
             let found = ranges(std::process::id() as i32);
             found.iter().any(|&(from, to)| from <= start && to >= start + 8192 && to - from <= 3 * PAGE)
         };
-        assert!((0..1000).any(|_| is_found()));
+        let begun = std::time::Instant::now();
+        while !is_found() {
+            assert!(begun.elapsed().as_secs() < 60, "the read is not found");
+        }
     }
 
     /// The thread copies zeros all the time, and so never waits for anything.

@@ -80,11 +80,6 @@ impl Round {
     pub fn pages(&self) -> u64 {
         self.data_pages + self.zero_pages
     }
-
-    /// Number of pages in mappings that cannot be tracked, whether the pages exist or not.
-    pub fn untracked_pages(&self) -> u64 {
-        self.untracked.iter().map(|mapping| (mapping.end - mapping.start) / PAGE).sum()
-    }
 }
 
 /// Kind of a look at the process.

@@ -1,6 +1,5 @@
 use super::*;
 use crate::live::SharedMemory;
-use crate::live::mapping_kind::Untracked;
 use crate::tracee::{Memory, Tracee};
 use linux::userfaultfd::Filling;
 use nix::poll::{PollFd, PollFlags, poll};
@@ -21,12 +20,6 @@ fn mappings_seen_in_two_states_are_told_in_one() {
     assert_eq!(ranges, [(0x1000, 0x4000), (0x4000, 0x6000)]);
 }
 
-#[test]
-fn a_round_tells_what_is_untracked() {
-    let untracked = vec![Untracked { start: 0x1000, end: 0x4000, why: "" }];
-    assert_eq!(Round { untracked, ..Round::default() }.untracked_pages(), 3);
-}
-
 /// A program that sleeps. The tests change its memory from outside.
 struct Sleeper(Child);
 
@@ -37,9 +30,18 @@ impl Sleeper {
             skips::skip_this("needs root, and a kernel that tells which pages were written");
             return None;
         }
-        let child = Command::new("sleep").arg("100").spawn().expect("starts");
-        std::thread::sleep(Duration::from_millis(50));
-        Some(Sleeper(child))
+        Some(Sleeper::asleep())
+    }
+
+    /// Starts the program, and waits until it has made all its mappings.
+    fn asleep() -> Sleeper {
+        let sleeper = Sleeper(Command::new("sleep").arg("1000").spawn().expect("starts"));
+        let begun = Instant::now();
+        while !proc::waits_in(sleeper.pid(), &[libc::SYS_nanosleep, libc::SYS_clock_nanosleep]) {
+            assert!(begun.elapsed().as_secs() < 60, "the program does not sleep");
+            std::thread::sleep(Duration::from_millis(1));
+        }
+        sleeper
     }
 
     fn pid(&self) -> i32 {
@@ -333,9 +335,8 @@ fn flags_are_those_of_smaps() {
         return;
     }
     // A program that sleeps does not change its mappings.
-    let mut child = std::process::Command::new("sleep").arg("60").spawn().expect("it starts");
-    let pid = child.id() as i32;
-    std::thread::sleep(std::time::Duration::from_millis(200));
+    let sleeper = Sleeper::asleep();
+    let pid = sleeper.pid();
     let look = || {
         let mut vmas = linux::proc::maps::parse(&linux::proc::read(pid, "maps").expect("maps"));
         let complete = linux::vm_flags::complete(pid, &mut vmas);
@@ -349,8 +350,6 @@ fn flags_are_those_of_smaps() {
     });
     let tracked = look();
     drop(tracker);
-    child.kill().expect("it is ours");
-    child.wait().expect("it is ours");
     for (complete, vmas, smaps) in [untracked, tracked] {
         assert!(complete, "an ordinary program has nothing that we have not");
         assert_eq!(vmas, smaps);
