@@ -96,6 +96,27 @@ pub fn without(range: (u64, u64), others: &[(u64, u64)]) -> Vec<(u64, u64)> {
     out
 }
 
+/// Ranges to unmap: all that is mapped outside of `stays`, with the gaps between, as each munmap(2) may have to
+/// interrupt other CPUs. All ranges are in rising order.
+pub(crate) fn to_unmap(mapped: impl Iterator<Item = (u64, u64)>, stays: &[(u64, u64)]) -> Vec<(u64, u64)> {
+    let mut out: Vec<(u64, u64)> = Vec::new();
+    for (start, end) in mapped {
+        let first = stays.partition_point(|range| range.1 <= start);
+        let inside = stays[first..].iter().take_while(|range| range.0 < end).count();
+        for (from, to) in without((start, end), &stays[first..first + inside]) {
+            let stands_between = |last: &(u64, u64)| {
+                let next = stays.partition_point(|range| range.1 <= last.1);
+                stays.get(next).is_some_and(|range| range.0 < from)
+            };
+            match out.last_mut() {
+                Some(last) if !stands_between(last) => last.1 = to,
+                _ => out.push((from, to)),
+            }
+        }
+    }
+    out
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -107,6 +128,17 @@ mod tests {
         assert_eq!(without((2, 20), &[(0, 3), (5, 7), (7, 8), (30, 40)]), [(3, 5), (8, 20)]);
         assert_eq!(without((2, 20), &[(0, 40)]), []);
         assert_eq!(without((2, 20), &[]), [(2, 20)]);
+    }
+
+    #[test]
+    fn what_is_unmapped_leaves_out_what_stays() {
+        let mapped = [(1, 4), (6, 9), (12, 20), (30, 31), (40, 41)];
+        let of = |stays: &[(u64, u64)]| to_unmap(mapped.into_iter(), stays);
+        assert_eq!(of(&[]), [(1, 41)]);
+        assert_eq!(of(&[(2, 3), (14, 15), (32, 35)]), [(1, 2), (3, 14), (15, 31), (40, 41)]);
+        assert_eq!(of(&[(1, 9), (12, 20)]), [(30, 41)]);
+        assert_eq!(of(&[(30, 31)]), [(1, 20), (40, 41)]);
+        assert_eq!(of(&[(0, 50)]), []);
     }
 
     proptest! {

@@ -18,9 +18,8 @@ use crate::image::stream::{Compress, Options, StreamError, StreamStats, StreamWr
 use crate::inspect::sockets::{CONNECTION, Others};
 use crate::inspect::{self, Blocker, Inventory, InventoryError, Rules};
 use crate::patches::stub;
-use crate::restore::dry_run;
+use crate::restore::{dry_run, reap};
 use crate::tracee::{Recovered, TraceeError, recover};
-use linux::ptrace::{self, Stop};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::{Pid, getegid, getgroups};
 use std::collections::BTreeSet;
@@ -454,25 +453,11 @@ fn let_go(mut frozen: FrozenTree, arguments: &DumpArguments) -> Result<(), Trace
         return frozen.thaw();
     }
     let connections = frozen.take_connections();
-    wait_for_end(&frozen.into_tids());
+    reap(&frozen.into_tids());
     if !arguments.tcp_keep {
         connections.abort();
     }
     Ok(())
-}
-
-/// Reaps the threads that the tracer must reap, so that the parent sees the end at once.
-fn wait_for_end(tids: &[i32]) {
-    const LIMIT: Duration = Duration::from_secs(5);
-    let deadline = Instant::now() + LIMIT;
-    for &tid in tids.iter().rev() {
-        while Instant::now() < deadline {
-            match ptrace::wait(tid, false) {
-                Ok(Some(Stop::Gone(_))) | Err(_) => break,
-                Ok(_) => std::thread::sleep(Duration::from_micros(200)),
-            }
-        }
-    }
 }
 
 fn tell(arguments: &DumpArguments, location: &Location, report: &Report) {

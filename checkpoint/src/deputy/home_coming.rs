@@ -132,9 +132,7 @@ pub fn drop_thread_signals(tracee: &mut Tracee) -> Result<(), TraceeError> {
 
 /// Whether signals are pending on a thread (`SigPnd`) or on its whole process (`ShdPnd`).
 fn has_pending(tid: i32, queue: &str) -> bool {
-    let Ok(status) = std::fs::read_to_string(format!("/proc/{tid}/status")) else { return false };
-    let mask = status.lines().find_map(|line| line.strip_prefix(queue)?.strip_prefix(':'));
-    mask.and_then(|mask| u64::from_str_radix(mask.trim(), 16).ok()).is_some_and(|mask| mask != 0)
+    Status::read(tid).is_ok_and(|status| status.mask(queue).is_some_and(|mask| mask != 0))
 }
 
 /// Takes all signals that the kernel has queued for the process or its leader while it was parked, oldest first.

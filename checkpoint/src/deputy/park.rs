@@ -5,6 +5,7 @@ use super::taken::forget_taken;
 use super::{Deputy, DeputyEvent, SigInfo};
 use crate::image::{Backing, ProcessImage, Vma};
 use crate::patches::stub::{self, PAGE, Phase};
+use crate::ranges::{Ranges, to_unmap};
 use crate::restore::prefill;
 use crate::tracee::{ALL_SIGNALS, Call, Tracee, TraceeError, is_continued};
 use linux::ptrace::{self, SIGINFO_LEN};
@@ -193,55 +194,8 @@ pub(super) fn unmap_all(tracee: &mut Tracee) -> Result<(), TraceeError> {
 
 fn unmap_but(tracee: &mut Tracee, mut keep: Vec<(u64, u64)>) -> Result<(), TraceeError> {
     keep.extend(tracee.stub_range().map(|(at, len)| (at, at + len)));
-    keep.sort_unstable();
-    let unmap = |(start, end): (u64, u64)| {
-        Call::must("unmapping", libc::SYS_munmap, [start, end - start, 0, 0, 0, 0])
-    };
-    let calls: Vec<Call> = gaps(&tracee.ranges()?, &keep).into_iter().map(unmap).collect();
+    let keep: Vec<(u64, u64)> = Ranges::from_iter(keep).into_iter().collect();
+    let calls: Vec<Call> =
+        to_unmap(tracee.all_ranges()?.into_iter(), &keep).into_iter().map(Call::unmapping).collect();
     tracee.must_all(0, &calls).map(drop)
-}
-
-/// The mapped ranges outside `keep` (sorted), as few as possible: one munmap(2) may span holes.
-fn gaps(mapped: &[(u64, u64, String)], keep: &[(u64, u64)]) -> Vec<(u64, u64)> {
-    let mut out: Vec<(u64, u64)> = Vec::new();
-    for &(start, end, _) in mapped {
-        // User space may not name this address.
-        if start >= 0xffff_8000_0000_0000 {
-            continue;
-        }
-        let mut from = start;
-        for &(keep_start, keep_end) in keep.iter().filter(|&&(s, e)| s < end && e > start) {
-            if keep_start > from {
-                out.push((from, keep_start));
-            }
-            from = from.max(keep_end);
-        }
-        if from < end {
-            out.push((from, end));
-        }
-    }
-    let mut merged: Vec<(u64, u64)> = Vec::new();
-    for (start, end) in out {
-        match merged.last_mut() {
-            Some(last) if !keep.iter().any(|&(s, e)| s < start && e > last.1) => last.1 = end,
-            _ => merged.push((start, end)),
-        }
-    }
-    merged
-}
-
-#[cfg(test)]
-mod tests {
-    use super::gaps;
-
-    #[test]
-    fn gaps_keep_what_is_kept() {
-        let maps: Vec<_> = [(0x1000, 0x3000), (0x5000, 0x9000), (0xa000, 0xb000), (0xf000, 0x10000)]
-            .map(|(s, e)| (s, e, String::new()))
-            .into();
-        assert_eq!(gaps(&maps, &[(0x6000, 0x7000)]), [(0x1000, 0x6000), (0x7000, 0x10000)]);
-        assert_eq!(gaps(&maps, &[(0xa000, 0xb000)]), [(0x1000, 0x9000), (0xf000, 0x10000)]);
-        assert_eq!(gaps(&maps, &[]), [(0x1000, 0x10000)]);
-        assert_eq!(gaps(&maps, &[(0, 0x20000)]), []);
-    }
 }

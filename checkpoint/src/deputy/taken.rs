@@ -1,15 +1,13 @@
 //! Removes the pending signals that a guest has taken along from its deputy, so that no signal arrives twice.
 
+use super::SigInfo;
 use super::home_coming::drain;
-use super::{SigInfo, signal_number};
 use crate::image::ProcessImage;
-use crate::tracee::siginfo::{is_of_timer, requeue_signal};
+use crate::tracee::siginfo::{is_kernels, is_of_timer, requeue_signal};
 use crate::tracee::{Tracee, TraceeError};
 
 /// Length of the part of a `siginfo_t` that the kernel keeps, with sender and value, bytes.
 const SENDER_AND_VALUE: usize = 32;
-/// `si_code` of signals from the kernel itself (sigaction(2)).
-const SI_KERNEL: i32 = 0x80;
 
 /// The signals of `pending` that are not among `taken`. Each signal in `taken` counts once.
 pub fn not_taken<'a>(mut pending: Vec<SigInfo>, taken: impl Iterator<Item = &'a [u8]>) -> Vec<SigInfo> {
@@ -41,11 +39,9 @@ pub(super) fn forget_taken(tracee: &mut Tracee, image: &ProcessImage) -> Result<
 
 /// Whether a timer of the process has sent this signal.
 fn is_of_timers(image: &ProcessImage, info: &SigInfo) -> bool {
-    let code = i32::from_le_bytes(info[8..12].try_into().expect("four bytes"));
     let of_interval = [libc::SIGALRM, libc::SIGVTALRM, libc::SIGPROF].into_iter().zip(&image.timers.itimers);
-    let is_set = |(signal, timer): (i32, &(u64, u64))| signal == signal_number(info) && *timer != (0, 0);
-    code == SI_KERNEL && of_interval.into_iter().any(is_set)
-        || image.timers.posix.iter().any(|timer| is_of_timer(info, timer.id))
+    let is_set = |(signal, timer): (i32, &(u64, u64))| is_kernels(info, signal) && *timer != (0, 0);
+    of_interval.into_iter().any(is_set) || image.timers.posix.iter().any(|timer| is_of_timer(info, timer.id))
 }
 
 #[cfg(test)]

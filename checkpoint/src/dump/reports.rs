@@ -1,6 +1,7 @@
 //! Finds the stops of children that a process has not been told of yet (waitid(2)).
 
 use super::DumpError;
+use crate::bytes::u32_at;
 use crate::tracee::{Call, Tracee};
 
 /// `CLD_STOPPED`: the child is stopped, and its parent has not waited for that.
@@ -21,11 +22,9 @@ pub(super) fn untold(parent: &mut Tracee, children: &[i32]) -> Result<Vec<Option
     let calls: Vec<Call> = children.iter().map(ask).collect();
     let replies = parent.must_all(0, &calls)?;
     // siginfo_t: signo, errno, code. signo is 0 if there is no report.
-    let word =
-        |bytes: &[u8], at: usize| i32::from_le_bytes(bytes[at..at + 4].try_into().expect("four bytes"));
     let told = |reply: &crate::tracee::Reply| {
         let info = reply.answer(0);
-        (reply.value == 0 && word(info, 0) != 0).then(|| word(info, 8))
+        (reply.value == 0 && u32_at(info, 0) != 0).then(|| u32_at(info, 8) as i32)
     };
     Ok(replies.iter().map(told).collect())
 }

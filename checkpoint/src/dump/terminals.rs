@@ -5,6 +5,7 @@
 //! line by line, half a line is not even counted.
 
 use super::DumpError;
+use super::sockets::Unreadable;
 use crate::image::terminals::TerminalImage;
 use crate::image::{FileKind, FilesImage, ProcessImage};
 use crate::inspect::terminals::{controls, mark, masters};
@@ -67,17 +68,6 @@ fn refuse(index: u32, why: &str, images: &mut [ProcessImage]) {
         if file.kind == (FileKind::PtyMaster { index }) {
             file.kind = FileKind::Unsupported { what: format!("the terminal /dev/pts/{index}, {why}") };
         }
-    }
-}
-
-enum Unreadable {
-    What(&'static str),
-    Kernel(Errno),
-}
-
-impl From<Errno> for Unreadable {
-    fn from(errno: Errno) -> Unreadable {
-        Unreadable::Kernel(errno)
     }
 }
 
@@ -202,8 +192,8 @@ mod tests {
             nix::unistd::write(&pair.slave, b"out\n").expect("writes");
             std::thread::sleep(std::time::Duration::from_millis(50));
             let copy = || pair.slave.try_clone().expect("copies");
-            let first = read_one(0, pair.master.as_fd(), Some(copy())).ok().expect("read");
-            let second = read_one(0, pair.master.as_fd(), Some(copy())).ok().expect("read");
+            let first = read_one(0, pair.master.as_fd(), Some(copy())).expect("read");
+            let second = read_one(0, pair.master.as_fd(), Some(copy())).expect("read");
             assert_eq!((&first.input, &first.output), (&second.input, &second.output));
             assert_eq!(pty::termios(pair.slave.as_fd()), Ok(termios));
             match canonical {

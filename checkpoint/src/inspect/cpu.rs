@@ -6,6 +6,7 @@
 //! (`restore/memory/pkeys.rs`).
 
 use super::Blocker;
+use crate::bytes::auxiliary;
 use crate::image::cpu::CpuImage;
 
 /// A feature's place in CPUID (leaf, subleaf, register, bit), and its name in `/proc/cpuinfo`.
@@ -167,15 +168,6 @@ pub fn has_concurrency_ids(auxv: &[u8]) -> bool {
     /// End of `mm_cid` in `struct rseq`.
     const WITH_MM_CID: u64 = 28;
     auxiliary(auxv, AT_RSEQ_FEATURE_SIZE).is_some_and(|size| size >= WITH_MM_CID)
-}
-
-/// A value of an auxiliary vector (getauxval(3)).
-pub fn auxiliary(auxv: &[u8], wanted: u64) -> Option<u64> {
-    let word = |bytes: &[u8]| u64::from_le_bytes(bytes.try_into().expect("eight bytes"));
-    auxv.chunks_exact(16)
-        .map(|pair| (word(&pair[..8]), word(&pair[8..])))
-        .find(|&(key, _)| key == wanted)
-        .map(|(_, value)| value)
 }
 
 /// The auxiliary vector of this program. The kernel tells all programs the same of the CPU and of itself.

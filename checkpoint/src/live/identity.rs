@@ -5,6 +5,7 @@
 //! after each execve(2).
 
 use super::LiveError;
+use crate::bytes::auxiliary;
 use crate::inspect::tree;
 use crate::inspect::tree::lives;
 use linux::proc;
@@ -28,19 +29,13 @@ impl Identity {
     /// The identity of the program that the process runs at this moment.
     pub fn of(pid: i32) -> Result<Identity, LiveError> {
         let auxv = read(pid, "auxv")?;
-        let words: Vec<u64> = auxv
-            .chunks_exact(8)
-            .map(|word| u64::from_ne_bytes(word.try_into().expect("eight bytes")))
-            .collect();
-        let at = words.chunks_exact(2).find(|pair| pair[0] == AT_RANDOM).map(|pair| pair[1]);
+        let at = auxiliary(&auxv, AT_RANDOM);
         let mut random = [0; 16];
         // The program may have unmapped the random bytes. Then the rest of the vector must do.
         let _ = at.map(|at| process_vm::read(pid, at, &mut random));
         Ok(Identity { auxv, random })
     }
-}
 
-impl Identity {
     /// Whether pages of the process may also belong to its parent or its children. A process shares pages with its
     /// parent if it has not executed a program since its birth.
     pub fn may_share(&self, pid: i32) -> bool {

@@ -19,6 +19,7 @@
 //! give every thread its own registers back. It is complete before any thread runs stub code; only
 //! the call that maps the stub itself runs before it.
 
+use crate::bytes::u64_at;
 use crate::image::{Backing, Vma};
 pub use linux::mapping::PAGE;
 use linux::ptrace::Regs;
@@ -193,30 +194,22 @@ impl Journal {
 
     /// Phase, and number of entries that a header announces, at most `limit`; `None` if it is no header.
     pub fn parse_header(bytes: &[u8; 16], limit: usize) -> Option<(Phase, usize)> {
-        let word = |at: usize| u64::from_le_bytes(bytes[at..at + 8].try_into().expect("eight bytes"));
-        let phase = match word(0) {
+        let phase = match u64_at(bytes, 0) {
             1 => Phase::Frozen,
             2 => Phase::Parked,
             _ => return None,
         };
-        let count = usize::try_from(word(8)).ok().filter(|n| (1..=limit).contains(n))?;
+        let count = usize::try_from(u64_at(bytes, 8)).ok().filter(|n| (1..=limit).contains(n))?;
         Some((phase, count))
     }
 
     /// Reads the entries that follow a header.
     pub fn parse_entries(phase: Phase, bytes: &[u8]) -> Journal {
-        let word = |chunk: &[u8]| u64::from_le_bytes(chunk.try_into().expect("eight bytes"));
-        let threads = bytes
-            .chunks_exact(ENTRY_LEN as usize)
-            .map(|entry| {
-                let mut regs = Regs([0; 27]);
-                for (value, chunk) in regs.0.iter_mut().zip(entry[16..].chunks_exact(8)) {
-                    *value = word(chunk);
-                }
-                (word(&entry[..8]) as i32, word(&entry[8..16]), regs)
-            })
-            .collect();
-        Journal { phase, threads }
+        let thread = |entry: &[u8]| {
+            let regs = Regs(std::array::from_fn(|n| u64_at(entry, 16 + 8 * n)));
+            (u64_at(entry, 0) as i32, u64_at(entry, 8), regs)
+        };
+        Journal { phase, threads: bytes.chunks_exact(ENTRY_LEN as usize).map(thread).collect() }
     }
 }
 

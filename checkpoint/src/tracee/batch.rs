@@ -73,6 +73,11 @@ impl Call {
         Call { flags: 0, ..Call::must(operation, nr, args) }
     }
 
+    /// munmap(2) of a range, which must succeed.
+    pub(crate) fn unmapping((start, end): (u64, u64)) -> Call {
+        Call::must("unmapping", libc::SYS_munmap, [start, end - start, 0, 0, 0, 0])
+    }
+
     /// Argument `arg` (from 0) points to these bytes.
     pub fn input(mut self, arg: usize, bytes: &[u8]) -> Call {
         assert!(arg < 6, "a system call has six arguments");

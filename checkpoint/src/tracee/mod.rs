@@ -367,10 +367,14 @@ impl Tracee {
     /// Lets the process live on if its tracer ends. For a process that has settled, that is the same as
     /// [`Tracee::release`], done by the kernel (`exit_ptrace`, kernel/ptrace.c).
     pub fn outlive(&mut self) -> Result<(), TraceeError> {
-        self.options &= !ptrace::O_EXITKILL;
+        self.set_options(self.options & !ptrace::O_EXITKILL)
+    }
+
+    fn set_options(&mut self, options: u64) -> Result<(), TraceeError> {
+        self.options = options;
         for thread in &self.threads {
             let tid = thread.found.tid;
-            ptrace::set_options(tid, self.options)
+            ptrace::set_options(tid, options)
                 .map_err(|e| TraceeError::kernel("PTRACE_SETOPTIONS", tid, e))?;
         }
         Ok(())

@@ -23,13 +23,7 @@ pub struct NewChild {
 impl Tracee {
     /// Makes the kernel kill the process if this tracer ends before it lets the process go.
     pub fn end_with_tracer(&mut self) -> Result<(), TraceeError> {
-        self.options = ptrace::O_TRACESYSGOOD | ptrace::O_EXITKILL;
-        for thread in &self.threads {
-            let tid = thread.found.tid;
-            ptrace::set_options(tid, self.options)
-                .map_err(|e| TraceeError::kernel("PTRACE_SETOPTIONS", tid, e))?;
-        }
-        Ok(())
+        self.set_options(ptrace::O_TRACESYSGOOD | ptrace::O_EXITKILL)
     }
 
     /// Makes a child by clone3(2) in thread `i`. The child is frozen, with the same stub.

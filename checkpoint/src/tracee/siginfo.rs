@@ -1,6 +1,7 @@
 //! Signals with everything that the kernel tells about them.
 
 use super::{Tracee, TraceeError};
+use crate::bytes::{u32_at, u32_within};
 use linux::ptrace::SIGINFO_LEN;
 
 /// A `siginfo_t` as the kernel keeps it.
@@ -8,17 +9,18 @@ pub type SigInfo = [u8; SIGINFO_LEN];
 
 /// Number of the signal in a siginfo.
 pub fn signal_number(info: &SigInfo) -> i32 {
-    i32::from_le_bytes(info[..4].try_into().expect("four bytes"))
+    u32_at(info, 0) as i32
 }
 
 /// Whether the timer has sent the signal `info` (`siginfo_t`).
 pub fn is_of_timer(info: &[u8], timer: i32) -> bool {
-    const SI_TIMER: i32 = -2;
     // Fields: number, errno, code, padding, and a timer's id.
-    let word = |at: usize| {
-        info.get(at..at + 4).map(|bytes| i32::from_le_bytes(bytes.try_into().expect("four bytes")))
-    };
-    word(8) == Some(SI_TIMER) && word(16) == Some(timer)
+    u32_within(info, 8) == Some(libc::SI_TIMER as u32) && u32_within(info, 16) == Some(timer as u32)
+}
+
+/// Whether the kernel itself has sent `info`, and that is this signal.
+pub fn is_kernels(info: &[u8], signal: i32) -> bool {
+    u32_within(info, 0) == Some(signal as u32) && u32_within(info, 8) == Some(libc::SI_KERNEL as u32)
 }
 
 /// Queues a signal with all its siginfo, to the process (`thread` is `None`) or to one thread.

@@ -5,6 +5,7 @@
 //! wrong, or ends in SIGBUS. A call of the vDSO takes less than a microsecond, so the thread runs on for a moment.
 
 use super::{TraceeError, Turn, tasks};
+use crate::bytes::auxiliary;
 use crate::image::Vma;
 use crate::patches::cpu_clocks;
 use crate::patches::vdso_copy::own_of;
@@ -12,8 +13,6 @@ use linux::ptrace::{self, Regs};
 use linux::{proc, process_vm};
 use std::time::{Duration, Instant};
 
-/// The type of the vDSO's address in auxv(5) (linux/auxvec.h).
-const AT_SYSINFO_EHDR: u64 = 33;
 /// Most bytes of a vDSO's code, which are two pages (arch/x86/entry/vdso).
 const LEN: u64 = 2 << 12;
 /// Time after which a thread is left in the vDSO, where another kernel refuses it. A program that reads the clock all the
@@ -39,10 +38,7 @@ impl Vdso {
     /// Finds the vDSO of a process; `None` if it has none.
     pub fn of(pid: i32) -> Option<Vdso> {
         let auxv = proc::read(pid, "auxv").ok()?;
-        let (words, _) = auxv.as_chunks::<8>();
-        let mut pairs =
-            words.chunks_exact(2).map(|pair| (u64::from_ne_bytes(pair[0]), u64::from_ne_bytes(pair[1])));
-        let (_, at) = pairs.find(|&(kind, at)| kind == AT_SYSINFO_EHDR && at != 0)?;
+        let at = auxiliary(&auxv, libc::AT_SYSINFO_EHDR).filter(|&at| at != 0)?;
         let mut head = [0; 16];
         let own = process_vm::read(pid, at, &mut head).ok().and_then(|()| own_of(&head));
         Some(Vdso(at, own))

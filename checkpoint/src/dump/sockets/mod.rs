@@ -10,6 +10,7 @@ pub mod options;
 mod queue;
 
 use super::DumpError;
+use crate::bytes::u32_within;
 use crate::image::sockets::{Ids, Listening, MAX_SOCKETS, Message, Peer, SocketFile, SocketImage};
 use crate::image::{FdImage, FileKind, FilesImage, OpenFile, ProcessImage};
 use crate::inspect::Rules;
@@ -23,7 +24,7 @@ use linux::sock_diag::UnixSocket;
 use linux::socket_message::Peeked;
 use linux::{kcmp, socket, socket_address as address};
 use nix::errno::Errno;
-use queue::Unreadable;
+pub(super) use queue::Unreadable;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsStr;
 use std::fs::Metadata;
@@ -371,8 +372,7 @@ fn read_one(
 }
 
 fn ids(value: &[u8]) -> Option<Ids> {
-    let word =
-        |at: usize| value.get(at..at + 4).map(|word| u32::from_ne_bytes(word.try_into().expect("four")));
+    let word = |at| u32_within(value, at);
     let ids = Ids { pid: word(0)? as i32, uid: word(4)?, gid: word(8)? };
     // The socket has no peer credentials (init_ucred in net/core/sock.c).
     (ids.uid != u32::MAX).then_some(ids)

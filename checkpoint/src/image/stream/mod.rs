@@ -454,11 +454,6 @@ impl<R: Read> StreamReader<R> {
         &mut self.input
     }
 
-    /// Bytes of memory read so far.
-    pub fn raw_bytes(&self) -> u64 {
-        self.raw_bytes
-    }
-
     fn damaged(&self, what: &'static str) -> StreamError {
         StreamError::Damaged { frame: self.sequence, what }
     }

@@ -283,7 +283,11 @@ pub(super) fn end(tracees: Vec<Tracee>) {
         // The process is traced, so the PID is still its own.
         let _ = wait::kill(tracee.pid(), libc::SIGKILL);
     }
-    let tids: Vec<i32> = tracees.into_iter().flat_map(Tracee::into_tids).collect();
+    reap(&tracees.into_iter().flat_map(Tracee::into_tids).collect::<Vec<i32>>());
+}
+
+/// Reaps the killed threads that the tracer must reap, so that the parent sees the end at once.
+pub(crate) fn reap(tids: &[i32]) {
     let deadline = Instant::now() + END_LIMIT;
     // Leaders come last: their end is told when the other threads are reaped.
     for &tid in tids.iter().rev() {

@@ -1,6 +1,7 @@
 //! Empties an address space, and sets what the kernel keeps in `mm_struct`, and the working directory.
 
 use crate::image::{Backing, FsImage, ProcessImage, Vma};
+use crate::ranges::to_unmap;
 use crate::restore::RestoreError;
 use crate::restore::descriptors::inside::open_inside;
 use crate::restore::descriptors::nameless;
@@ -26,33 +27,9 @@ pub fn empty_but(tracee: &mut Tracee, kept: &[(u64, u64)]) -> Result<Vec<Vma>, R
     stays.push((stub, stub + stub_len));
     stays.sort_unstable();
     let own = maps.iter().filter(|vma| !is_special(vma) && vma.start < 1 << 63);
-    let ranges = gone(own.map(|vma| (vma.start, vma.end)), &stays);
-    let unmap = |(start, end): (u64, u64)| {
-        Call::must("unmapping", libc::SYS_munmap, [start, end - start, 0, 0, 0, 0])
-    };
-    tracee.must_all(0, &ranges.into_iter().map(unmap).collect::<Vec<Call>>())?;
+    let ranges = to_unmap(own.map(|vma| (vma.start, vma.end)), &stays);
+    tracee.must_all(0, &ranges.into_iter().map(Call::unmapping).collect::<Vec<Call>>())?;
     Ok(maps.into_iter().filter(is_special).collect())
-}
-
-/// Ranges to unmap: all that is mapped outside of `stays`, with the gaps between, as each munmap(2) may have to
-/// interrupt other CPUs. All ranges are in rising order.
-fn gone(mapped: impl Iterator<Item = (u64, u64)>, stays: &[(u64, u64)]) -> Vec<(u64, u64)> {
-    let mut out: Vec<(u64, u64)> = Vec::new();
-    for (start, end) in mapped {
-        let first = stays.partition_point(|range| range.1 <= start);
-        let inside = stays[first..].iter().take_while(|range| range.0 < end).count();
-        for (from, to) in crate::ranges::without((start, end), &stays[first..first + inside]) {
-            let stands_between = |last: &(u64, u64)| {
-                let next = stays.partition_point(|range| range.1 <= last.1);
-                stays.get(next).is_some_and(|range| range.0 < from)
-            };
-            match out.last_mut() {
-                Some(last) if !stands_between(last) => last.1 = to,
-                _ => out.push((from, to)),
-            }
-        }
-    }
-    out
 }
 
 fn parsed_maps(pid: i32) -> Result<Vec<Vma>, RestoreError> {
@@ -231,18 +208,4 @@ pub fn dumpable(image: &ProcessImage) -> Vec<Call> {
     }
     let args = [libc::PR_SET_DUMPABLE as u64, image.misc.dumpable.into(), 0, 0, 0, 0];
     vec![Call::must("PR_SET_DUMPABLE", libc::SYS_prctl, args)]
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn what_is_unmapped_leaves_out_what_stays() {
-        let mapped = [(1, 4), (6, 9), (12, 20), (30, 31), (40, 41)];
-        let of = |stays: &[(u64, u64)]| gone(mapped.into_iter(), stays);
-        assert_eq!(of(&[]), [(1, 41)]);
-        assert_eq!(of(&[(2, 3), (14, 15), (32, 35)]), [(1, 2), (3, 14), (15, 31), (40, 41)]);
-        assert_eq!(of(&[(1, 9), (12, 20)]), [(30, 41)]);
-    }
 }

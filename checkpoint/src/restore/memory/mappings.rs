@@ -317,7 +317,7 @@ fn map_shared(tracee: &mut Tracee, group: &[&Vma]) -> Result<(), RestoreError> {
     Ok(())
 }
 
-fn advise(vma: &Vma, advice: libc::c_int) -> Call {
+pub(crate) fn advise(vma: &Vma, advice: libc::c_int) -> Call {
     let args = [vma.start, vma.end - vma.start, advice as u64, 0, 0, 0];
     Call::must("madvise for", libc::SYS_madvise, args)
 }

@@ -4,7 +4,7 @@
 //! of the time that the pages would take, and they stay in common. The fork is made in the freeze ([`InheritedMemory`]), or before the
 //! child's first round ([`Prefill::for_fork`]).
 
-use super::told_mappings::{is_plain, is_private, kept_of, memory_of, told, unmapping, wants_huge_pages};
+use super::told_mappings::{is_plain, is_private, kept_of, memory_of, told, wants_huge_pages};
 use super::{PAGE, Prefill, Shared};
 use crate::dump::parents::{Frames, PageOwner};
 use crate::image::inherited::{outside, piece};
@@ -67,7 +67,10 @@ impl Prefill {
         let range = |vma: &Vma| (vma.start, vma.end);
         let kept: Vec<(u64, u64)> = vmas.iter().map(range).collect();
         let others = outside(&self.vmas, &kept);
-        fork.must_all(0, &others.iter().map(|vma| unmapping(vma.start, vma.end)).collect::<Vec<Call>>())?;
+        fork.must_all(
+            0,
+            &others.iter().map(|vma| Call::unmapping((vma.start, vma.end))).collect::<Vec<Call>>(),
+        )?;
         let untouched = vmas.iter().filter(|vma| wants_huge_pages(vma)).map(range).collect();
         Ok(Prefill {
             vmas,

@@ -39,7 +39,7 @@ use std::os::unix::fs::FileExt;
 use std::sync::Arc;
 use told_mappings::{
     Mapped, end_of, has, is_plain, is_same_memory, kept_of, map, memory_of, of_file, protecting, told,
-    unmapping, wants_huge_pages, without_lost,
+    wants_huge_pages, without_lost,
 };
 use writer::{Before, Piece, Refused, Writer, write_parts};
 
@@ -194,7 +194,7 @@ impl Prefill {
     /// Unmaps all that was placed: the process runs another program, and nothing of it counts any more. The task stands
     /// in its stub.
     pub fn forget(&mut self, tracee: &mut Tracee) -> Result<(), RestoreError> {
-        let unmap = |vma: &Vma| unmapping(vma.start, vma.end);
+        let unmap = |vma: &Vma| Call::unmapping((vma.start, vma.end));
         if !self.vmas.is_empty() {
             tracee.must_all(0, &self.vmas.iter().map(unmap).collect::<Vec<Call>>())?;
         }
@@ -341,7 +341,7 @@ impl Prefill {
     fn unmap_others(&mut self, tracee: &mut Tracee, kept: &[Kept]) -> Result<(), RestoreError> {
         let covered: Vec<(u64, u64)> = kept.iter().map(|part| (part.start, part.end)).collect();
         let others = outside(&self.vmas, &covered);
-        let calls: Vec<Call> = others.iter().map(|vma| unmapping(vma.start, vma.end)).collect();
+        let calls: Vec<Call> = others.iter().map(|vma| Call::unmapping((vma.start, vma.end))).collect();
         tracee.must_all(0, &calls)?;
         others.iter().for_each(|vma| self.forget_registered(vma.start, vma.end));
         Ok(())
@@ -490,10 +490,7 @@ impl Prefill {
     /// Lets children of the task inherit the placed memory, or keeps it from them.
     pub fn set_inherited(&self, tracee: &mut Tracee, inherited: bool) -> Result<(), RestoreError> {
         let advice = if inherited { libc::MADV_DOFORK } else { libc::MADV_DONTFORK };
-        let advise = |vma: &Vma| {
-            let args = [vma.start, vma.end - vma.start, advice as u64, 0, 0, 0];
-            Call::must("madvise for", libc::SYS_madvise, args)
-        };
+        let advise = |vma: &Vma| mappings::advise(vma, advice);
         tracee.must_all(0, &self.vmas.iter().map(advise).collect::<Vec<Call>>())?;
         Ok(())
     }

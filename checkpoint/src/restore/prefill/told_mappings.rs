@@ -89,10 +89,6 @@ pub(super) fn memory_of(vmas: &[Vma]) -> MmImage {
     MmImage { vmas: vmas.to_vec(), ..MmImage::default() }
 }
 
-pub(super) fn unmapping(start: u64, end: u64) -> Call {
-    Call::must("unmapping", libc::SYS_munmap, [start, end - start, 0, 0, 0, 0])
-}
-
 pub(super) fn protecting(start: u64, end: u64, prot: u32) -> Call {
     Call::must("protecting", libc::SYS_mprotect, [start, end - start, prot.into(), 0, 0, 0])
 }

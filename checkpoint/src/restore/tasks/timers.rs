@@ -7,10 +7,11 @@
 //! expiration (timer_create(2) allows that). The kernel itself then sends the signal, and counts the missed ones.
 //! No call tells how many were missed behind a signal that is still pending, so that count begins anew.
 
+use crate::bytes::u64_at;
 use crate::image::{FileKind, PosixTimer, ProcessImage};
 use crate::inspect::timers::readable;
 use crate::restore::RestoreError;
-use crate::tracee::siginfo::is_of_timer;
+use crate::tracee::siginfo::{is_kernels, is_of_timer};
 use crate::tracee::{Call, Tracee, TraceeError, restart};
 use linux::proc::status::Status;
 use linux::timerfd::{PR_TIMER_CREATE_RESTORE_IDS, TFD_IOC_SET_TICKS};
@@ -117,14 +118,7 @@ fn without_tick(left_us: u64) -> u64 {
 
 /// Whether the kernel's own SIGALRM is pending on the process.
 fn has_alarm(image: &ProcessImage) -> bool {
-    /// Sent by the kernel (sigaction(2)).
-    const SI_KERNEL: i32 = 0x80;
-    let word = |info: &[u8], at: usize| {
-        info.get(at..at + 4).map(|word| i32::from_le_bytes(word.try_into().expect("four bytes")))
-    };
-    // siginfo_t: number, errno, code.
-    let is_it = |info: &Vec<u8>| word(info, 0) == Some(libc::SIGALRM) && word(info, 8) == Some(SI_KERNEL);
-    image.signals.pending.iter().any(is_it)
+    image.signals.pending.iter().any(|info| is_kernels(info, libc::SIGALRM))
 }
 
 /// The time at which something is due on its clock. `None`: that time means nothing here.
@@ -311,8 +305,7 @@ fn now(tracee: &mut Tracee, clock: i32) -> Result<u64, RestoreError> {
     let call = Call::must("clock_gettime", libc::SYS_clock_gettime, args);
     let replies = tracee.must_all(0, &[call.output(1, 16)])?;
     let bytes = replies[0].answer(0);
-    let word = |at: usize| u64::from_le_bytes(bytes[at..at + 8].try_into().expect("eight bytes"));
-    Ok(word(0).saturating_mul(1_000_000_000).saturating_add(word(8)))
+    Ok(u64_at(bytes, 0).saturating_mul(1_000_000_000).saturating_add(u64_at(bytes, 8)))
 }
 
 /// Takes the signal that the timer has just sent. Gives the overrun that was told with it.

@@ -1,5 +1,6 @@
 //! Reads the CPU-time clocks of a frozen process, and lets them go on in another task ([`crate::patches::cpu_clocks`]).
 
+use crate::bytes::auxiliary;
 use crate::image::{CpuTimesImage, ProcessImage};
 use crate::patches::cpu_clocks::{MOST_THREADS, TimeOffsets, VDSO_LEN};
 use crate::tracee::Tracee;
@@ -77,12 +78,7 @@ fn inner_id(tid: i32) -> Option<i32> {
 
 /// The address and the bytes of the vDSO that the program knows.
 fn vdso_of(tracee: &Tracee, auxv: &[u8]) -> Option<(u64, Vec<u8>)> {
-    /// The type of the vDSO's address in auxv(5) (linux/auxvec.h).
-    const AT_SYSINFO_EHDR: u64 = 33;
-    let (words, _) = auxv.as_chunks::<8>();
-    let mut pairs =
-        words.chunks_exact(2).map(|pair| (u64::from_ne_bytes(pair[0]), u64::from_ne_bytes(pair[1])));
-    let at = pairs.find(|&(kind, at)| kind == AT_SYSINFO_EHDR && at != 0)?.1;
+    let at = auxiliary(auxv, libc::AT_SYSINFO_EHDR).filter(|&at| at != 0)?;
     let mut vdso = vec![0; VDSO_LEN];
     if tracee.read_mem(at, &mut vdso).is_err() {
         vdso.truncate(VDSO_LEN / 2);
