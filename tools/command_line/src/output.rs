@@ -4,7 +4,6 @@
 //! name of a process must not be able to drive the user's terminal.
 
 use api::{ApiError, ErrorKind, Response};
-use std::borrow::Cow;
 use std::fmt::Write as _;
 use std::io::{self, Write};
 use std::process::ExitCode;
@@ -110,28 +109,63 @@ fn width(text: &str) -> usize {
     if is_plain(text) { text.len() } else { unicode_width::UnicodeWidthStr::width(text) }
 }
 
+/// The cells of a table's row in one allocation, for long tables.
+#[derive(Debug)]
+pub struct Row(String);
+
+impl Row {
+    /// No cell has it, as it is a control character.
+    const END_OF_CELL: char = '\t';
+
+    /// A row of these cells.
+    pub fn new(cells: &[&str]) -> Row {
+        let mut text = String::with_capacity(cells.iter().map(|cell| cell.len() + 1).sum());
+        for cell in cells {
+            if is_plain(cell) {
+                text.push_str(cell)
+            } else {
+                text.push_str(&clean(cell))
+            }
+            text.push(Row::END_OF_CELL);
+        }
+        Row(text)
+    }
+
+    fn cells(&self) -> impl Iterator<Item = &str> {
+        self.0.split_terminator([Row::END_OF_CELL])
+    }
+}
+
+fn packed(rows: &[Vec<String>]) -> Vec<Row> {
+    rows.iter().map(|cells| Row::new(&Vec::from_iter(cells.iter().map(String::as_str)))).collect()
+}
+
 /// Rows under headings, with aligned columns. Numbers are aligned to the right: their headings begin with a space.
 /// On a terminal, each row is one line.
 pub fn table(headings: &[&str], rows: &[Vec<String>]) -> String {
+    table_of(headings, &packed(rows))
+}
+
+/// See [`table`].
+pub fn table_of(headings: &[&str], rows: &[Row]) -> String {
     let columns = terminal_size::terminal_size_of(io::stdout()).map(|(columns, _)| usize::from(columns.0));
     fitted(headings, rows, columns.unwrap_or(usize::MAX))
 }
 
 /// A table of at most so many columns. Columns that say nothing go first, and then the ends of the rows.
-fn fitted(headings: &[&str], rows: &[Vec<String>], columns: usize) -> String {
-    let whole = aligned(headings, rows);
+fn fitted(headings: &[&str], rows: &[Row], columns: usize) -> String {
+    let whole = in_columns(headings, rows);
     if columns == usize::MAX || whole.lines().all(|line| width(line) <= columns) {
         return whole;
     }
-    let telling = Vec::from_iter(
-        (0..headings.len()).filter(|&at| rows.iter().any(|row| row.get(at).is_some_and(|cell| cell != "-"))),
-    );
-    let rows: Vec<Vec<String>> =
-        rows.iter().map(|row| telling.iter().filter_map(|&at| row.get(at).cloned()).collect()).collect();
+    let tells = |at: usize| rows.iter().any(|row| row.cells().nth(at).is_some_and(|cell| cell != "-"));
+    let telling = Vec::from_iter((0..headings.len()).filter(|&at| tells(at)));
+    let shorter = |row: &Row| Row::new(&Vec::from_iter(telling.iter().filter_map(|&at| row.cells().nth(at))));
     let short = if rows.is_empty() {
         whole
     } else {
-        aligned(&Vec::from_iter(telling.iter().map(|&at| headings[at])), &rows)
+        let headings = Vec::from_iter(telling.iter().map(|&at| headings[at]));
+        in_columns(&headings, &Vec::from_iter(rows.iter().map(shorter)))
     };
     let cut = |line: &str| {
         let mut ends = line.char_indices().map(|(at, _)| at).rev();
@@ -145,25 +179,25 @@ fn fitted(headings: &[&str], rows: &[Vec<String>], columns: usize) -> String {
 
 /// Like [`table`], at any width.
 pub fn aligned(headings: &[&str], rows: &[Vec<String>]) -> String {
-    fn shown(cell: &str) -> Cow<'_, str> {
-        if is_plain(cell) { cell.into() } else { clean(cell).into() }
-    }
-    let heads = Vec::from_iter(headings.iter().map(|h| h.trim_start().to_string()));
+    in_columns(headings, &packed(rows))
+}
+
+fn in_columns(headings: &[&str], rows: &[Row]) -> String {
+    let heads = Row::new(&Vec::from_iter(headings.iter().map(|heading| heading.trim_start())));
     let rows = || std::iter::once(&heads).chain(rows);
     let mut widths = vec![0; headings.len()];
     for row in rows() {
-        for (most, cell) in widths.iter_mut().zip(row) {
-            *most = width(&shown(cell)).max(*most);
+        for (most, cell) in widths.iter_mut().zip(row.cells()) {
+            *most = width(cell).max(*most);
         }
     }
     let (mut text, mut cells) = (String::new(), String::new());
     let spaces = " ".repeat(widths.iter().copied().max().unwrap_or(0));
     for row in rows() {
         cells.clear();
-        for ((cell, most), heading) in row.iter().zip(&widths).zip(headings) {
-            let cell = shown(cell);
-            let space = &spaces[..most - width(&cell)];
-            cells.extend(if heading.starts_with(' ') { [space, &cell, "  "] } else { [&cell, space, "  "] });
+        for ((cell, most), heading) in row.cells().zip(&widths).zip(headings) {
+            let space = &spaces[..most - width(cell)];
+            cells.extend(if heading.starts_with(' ') { [space, cell, "  "] } else { [cell, space, "  "] });
         }
         text.extend([cells.trim_end(), "\n"]);
     }
@@ -176,17 +210,16 @@ mod tests {
 
     #[test]
     fn columns_are_aligned() {
-        let rows =
-            vec![vec!["a".into(), "1".into(), "x".into()], vec!["长い".into(), "20".into(), "".into()]];
+        let rows = [Row::new(&["a", "1", "x"]), Row::new(&["长い", "20", ""])];
         assert_eq!(fitted(&["NAME", " N", "C"], &rows, 11), "NAME   N  C\na      1  x\n长い  20\n");
-        let rows = [vec!["a".into(), "-".into(), "长い command".into()]];
+        let rows = [Row::new(&["a", "-", "长い command"])];
         assert_eq!(fitted(&["A", "NOTHING", "C"], &rows, 9), "A  C\na  长い …\n");
     }
 
     #[test]
     fn nobodys_words_drive_the_terminal() {
-        let text = table(&["C"], &[vec!["\u{1b}[2Jrm\n".into()]]);
-        assert!(!text.contains('\u{1b}') && text.lines().count() == 2, "{text:?}");
+        let text = table(&["C"], &[vec!["\u{1b}[2J\trm\n".into()]]);
+        assert_eq!(text, "C\n\u{fffd}[2J\u{fffd}rm\u{fffd}\n");
     }
 
     #[test]

@@ -88,10 +88,15 @@ impl Client {
 
     /// The entries that a filter chooses, in no order.
     pub fn list(&mut self, filter: Filter) -> Result<Vec<Entry>, ApiError> {
+        self.list_as(filter, |entry| entry)
+    }
+
+    /// Like [`Client::list`], but only the result of `convert` is kept of each entry.
+    pub fn list_as<T>(&mut self, filter: Filter, convert: impl Fn(Entry) -> T) -> Result<Vec<T>, ApiError> {
         self.send(&Request::List(filter))?;
         let mut all = Vec::new();
         while let Response::Entries(entries) = self.receive()? {
-            all.extend(entries);
+            all.extend(entries.into_iter().map(&convert));
         }
         Ok(all)
     }

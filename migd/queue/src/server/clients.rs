@@ -1,38 +1,20 @@
 //! Serves one user's connection: passes requests to the server, and completes its answers from the database.
 
+use super::frames::{ENTRIES, Frames, hide};
 use super::{Answer, Client, Event, Service, requests};
 use crate::link::{self, Owner, Stream};
-use queue_api::{Entry, Filter, Request, Response, State, StepEntry, Target};
+use queue_api::{Entry, Filter, Request, Response, State, Target};
 use std::io;
 use std::sync::Arc;
-use tokio::io::{AsyncWrite, BufReader};
+use tokio::io::{AsyncWrite, AsyncWriteExt, BufReader};
 use tokio::sync::mpsc;
 
-/// The most entries in one frame, and the weight of their steps at which it is full.
-const ENTRIES: usize = 1000;
-const STEPS_WEIGHT: usize = 4 << 20;
 /// The most tasks that have ended in one answer, together with their steps.
 const MOST_ENDED: usize = 1_000_000;
 
-/// Removes what only the owner and root may read.
-fn hide(entries: &mut [Entry], reader: &Owner) {
-    entries
-        .iter_mut()
-        .filter(|entry| !reader.may_act_for(entry.uid, &entry.user))
-        .for_each(|entry| entry.note = None);
-}
-
-/// Takes as many entries as one frame holds.
-fn next_frame(entries: &mut impl Iterator<Item = Entry>) -> Vec<Entry> {
-    let (mut frame, mut weight) = (Vec::new(), 0);
-    while frame.len() < ENTRIES
-        && weight < STEPS_WEIGHT
-        && let Some(entry) = entries.next()
-    {
-        weight += entry.steps.iter().flatten().map(StepEntry::weight).sum::<usize>();
-        frame.push(entry);
-    }
-    frame
+/// Sends a list. Returns the frame that ends it.
+async fn send(frames: Frames, to: &mut (impl AsyncWrite + Unpin)) -> io::Result<Response> {
+    to.write_all(&frames.into_bytes()?).await.map(|()| Response::Done)
 }
 
 fn all_of(target: Target) -> Filter {
@@ -106,7 +88,8 @@ impl Service {
                     (tasks, other) => tasks == other,
                 };
                 if !live.get(&entry.job).is_some_and(|all| all.iter().any(covers)) {
-                    count += 1 + entry.steps.as_ref().map_or(0, Vec::len); entries.push(entry);
+                    count += 1 + entry.steps.as_ref().map_or(0, Vec::len);
+                    entries.push(entry);
                 }
                 anyhow::ensure!(
                     count <= MOST_ENDED,
@@ -123,30 +106,27 @@ impl Service {
     async fn complete(
         &self,
         answer: Answer,
-        reader: &Owner,
+        reader: &Arc<Owner>,
         to: &mut (impl AsyncWrite + Unpin),
     ) -> anyhow::Result<Response> {
         Ok(match answer {
             Answer::Whole(response) => response,
+            Answer::Frames(frames) => send(frames, to).await?,
             Answer::List(entries, filter) => {
-                let mut entries = self.with_history(entries, filter).await?;
-                hide(&mut entries, reader);
-                let mut entries = entries.into_iter();
-                while entries.len() > 0 {
-                    link::write(to, &Response::Entries(next_frame(&mut entries))).await?;
-                }
-                Response::Done
+                let mut frames = Frames::new(reader);
+                self.with_history(entries, filter).await?.into_iter().for_each(|entry| frames.push(entry));
+                send(frames, to).await?
             }
             Answer::Details(mut details, target) => {
                 details.entries = self.with_history(details.entries, all_of(target)).await?;
                 // Those that have not ended come first. `Request::List` has all.
                 details.entries.truncate(20 * ENTRIES);
-                hide(&mut details.entries, reader);
+                details.entries.iter_mut().for_each(|entry| hide(entry, reader));
                 Response::Details(details)
             }
             Answer::Ended(target) => {
                 let mut entries = self.with_history(Vec::new(), all_of(target)).await?;
-                hide(&mut entries, reader);
+                entries.iter_mut().for_each(|entry| hide(entry, reader));
                 let badness =
                     |entry: &Entry| (entry.state != State::Completed, entry.exit.map(|exit| exit.status()));
                 // A task that was run again in this moment has left no entry.

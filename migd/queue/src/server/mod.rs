@@ -14,6 +14,7 @@ mod admission;
 mod clients;
 mod disk;
 mod forecast;
+mod frames;
 mod job;
 mod jobs;
 mod nodes;
@@ -56,9 +57,10 @@ pub struct Client {
     answers: UnboundedSender<Answer>,
 }
 
-/// An answer. All but the first kind are completed from the database.
+/// An answer. All but the first two kinds are completed from the database.
 pub enum Answer {
     Whole(Response),
+    Frames(frames::Frames),
     /// The entries of tasks that have not ended, and the filter for the others.
     List(Vec<Entry>, Filter),
     Details(Box<Details>, Target),

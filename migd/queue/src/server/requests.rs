@@ -1,6 +1,7 @@
 //! Answers users' requests. Those that change jobs are in `actions` and `admission`.
 
 use super::disk::Then;
+use super::frames::Frames;
 use super::job::Job;
 use super::{Answer, Client, Server};
 use crate::error;
@@ -129,8 +130,8 @@ impl Server {
         }
     }
 
-    /// The entries of the tasks that have not ended.
-    fn entries(&self, filter: &Filter) -> Vec<Entry> {
+    /// Gives the entries of the tasks that have not ended. Past [`Filter::most`], it skips the jobs that have no task under way.
+    fn each_entry(&self, filter: &Filter, mut take: impl FnMut(Entry)) {
         let mut wanted = BTreeMap::<u64, Vec<Option<&Indices>>>::new();
         filter
             .targets
@@ -138,17 +139,26 @@ impl Server {
             .for_each(|target| wanted.entry(target.job).or_default().push(target.indices.as_ref()));
         let named = wanted.iter().filter_map(|(id, indices)| Some((self.jobs.get(*id)?, &indices[..])));
         let all = wanted.is_empty().then(|| self.jobs.iter().map(|job| (job, &[None][..])));
-        let (mut entries, most) = (Vec::new(), filter.most.map_or(usize::MAX, |most| most as usize));
+        let mut left = filter.most.unwrap_or(u32::MAX);
         let is_wanted = |entry: &Entry| filter.states.is_empty() || filter.states.contains(&entry.state);
         for (job, indices) in named.chain(all.into_iter().flatten()) {
-            if (entries.len() < most || !job.live.is_empty()) && is_chosen(filter, &job.record) {
-                entries.extend(
-                    job.entries(indices, self.jobs.reason_of_blocked(job), self.now_ms, filter.with_steps)
-                        .filter(is_wanted),
-                );
+            if (left > 0 || !job.live.is_empty()) && is_chosen(filter, &job.record) {
+                let of_blocked = self.jobs.reason_of_blocked(job);
+                for entry in
+                    job.entries(indices, of_blocked, self.now_ms, filter.with_steps).filter(is_wanted)
+                {
+                    left = left.saturating_sub(1);
+                    take(entry);
+                }
             }
         }
-        if entries.len() > most {
+    }
+
+    /// The entries of the tasks that have not ended.
+    fn entries(&self, filter: &Filter) -> Vec<Entry> {
+        let mut entries = Vec::new();
+        self.each_entry(filter, |entry| entries.push(entry));
+        if let Some(most) = filter.most.map(|most| most as usize).filter(|most| entries.len() > *most) {
             entries.sort_by_key(|entry| entry.state != queue_api::State::Running);
             entries.truncate(most);
         }
@@ -156,9 +166,16 @@ impl Server {
     }
 
     fn list(&mut self, client: &Client, filter: Filter) {
-        let needs_disk = filter.ended_since_ms.is_some();
-        let answer = Answer::List(self.entries(&filter), filter);
-        if needs_disk { self.disk.then(Then::Answer(client.clone(), answer)) } else { client.answer(answer) }
+        if filter.ended_since_ms.is_some() {
+            let answer = Answer::List(self.entries(&filter), filter);
+            return self.disk.then(Then::Answer(client.clone(), answer));
+        }
+        let mut frames = Frames::new(&client.owner);
+        match filter.most {
+            Some(_) => self.entries(&filter).into_iter().for_each(|entry| frames.push(entry)),
+            None => self.each_entry(&filter, |entry| frames.push(entry)),
+        }
+        client.answer(Answer::Frames(frames));
     }
 
     fn show(&mut self, client: &Client, target: Target) -> Result<(), ApiError> {

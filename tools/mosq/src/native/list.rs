@@ -5,7 +5,7 @@ use crate::stop::Ending;
 use crate::{clock, server, words};
 use api::quantity;
 use command_line::arguments::Common;
-use command_line::output;
+use command_line::output::{self, Row};
 use queue_api::{Entry, Filter, Memory, State, Target};
 
 const HEADINGS: [&str; 10] =
@@ -67,46 +67,48 @@ impl List {
             with_steps: common.json,
             ..Filter::default()
         };
-        let entries = server::list(&mut super::connect(common)?, filter)?;
+        let mut client = super::connect(common)?;
         if common.json {
-            output::json(&entries)
+            output::json(&server::list(&mut client, filter)?);
         } else {
-            output::raw(&table(entries))
+            let mut rows = client.list_as(filter, |entry| (entry.order(), row(&entry)))?;
+            rows.sort_by_key(|(order, _)| *order);
+            output::raw(&output::table_of(&HEADINGS, &Vec::from_iter(rows.into_iter().map(|(_, row)| row))));
         }
         Ok(0)
     }
 }
 
 /// The entries under their headings.
-pub fn table(entries: Vec<Entry>) -> String {
-    output::table(&HEADINGS, &Vec::from_iter(entries.into_iter().map(row)))
+pub fn table(entries: &[Entry]) -> String {
+    output::table_of(&HEADINGS, &Vec::from_iter(entries.iter().map(row)))
 }
 
-fn row(entry: Entry) -> Vec<String> {
+fn row(entry: &Entry) -> Row {
     let place = match (entry.reason, entry.exit) {
         (Some(reason), _) if !entry.state.has_ended() => format!("waits for {}", words::reason(reason).0),
         _ if entry.is_saved => "saved on disk".into(),
         (_, Some(exit)) if exit.status() != 0 => {
-            format!("{}, {}", server::nodes_of(&entry), words::exit(exit))
+            format!("{}, {}", server::nodes_of(entry), words::exit(exit))
         }
         _ if entry.shares.is_empty() => "-".into(),
-        _ => server::nodes_of(&entry),
+        _ => server::nodes_of(entry),
     };
     let memory = match entry.memory {
         None => "-".into(),
         Some(Memory::PerNode(0)) => "all".into(),
-        Some(_) => quantity::bytes_short(server::memory_of(&entry)),
+        Some(_) => quantity::bytes_short(server::memory_of(entry)),
     };
-    vec![
-        server::id_of(&entry),
-        entry.name,
-        entry.user,
-        entry.queue,
-        words::state(entry.state).into(),
-        entry.cpus.to_string(),
-        memory,
-        entry.started_ms.map_or("-".into(), |_| clock::span(entry.elapsed_ms / 1000)),
-        entry.time_secs.map_or("-".into(), clock::span),
-        place,
-    ]
+    Row::new(&[
+        &server::id_of(entry),
+        &entry.name,
+        &entry.user,
+        &entry.queue,
+        words::state(entry.state),
+        &entry.cpus.to_string(),
+        &memory,
+        &entry.started_ms.map_or("-".into(), |_| clock::span(entry.elapsed_ms / 1000)),
+        &entry.time_secs.map_or("-".into(), clock::span),
+        &place,
+    ])
 }

@@ -75,7 +75,7 @@ pub fn show(common: &Common, target: &Target) -> Ending {
             .for_each(|value| output::line(&format!("{name:<11}{value}")));
     }
     if entries.len() > 1 {
-        output::raw(&format!("\n{}", super::list::table(entries)));
+        output::raw(&format!("\n{}", super::list::table(&entries)));
     }
     Ok(0)
 }
