@@ -22,7 +22,7 @@ const COMMAND_LIMIT: Duration = Duration::from_secs(600);
 #[derive(Debug)]
 pub struct Lab {
     name: String,
-    keeper: Option<Keeper>,
+    _keeper: Keeper,
 }
 
 /// Takes a lab down when the test program is killed: this process ends with its standard input.
@@ -127,8 +127,7 @@ impl Lab {
     /// Starts a lab with so many nodes and further options of `moslab up`.
     #[track_caller]
     pub fn up_with(nodes: u32, options: &[&str]) -> Lab {
-        let name = unique_name();
-        let lab = Lab { keeper: Some(Keeper::of(&name)), name };
+        let lab = Lab::to_come(&unique_name());
         let mut up = moslab();
         up.args(["up", "--name", &lab.name, "-n", &nodes.to_string()]).args(options);
         if let Some(time) = std::env::var("ROUND_TRIP").ok().filter(|_| !options.contains(&"--round-trip")) {
@@ -153,12 +152,7 @@ impl Lab {
 
     /// A lab that a script under test will start. It is taken down like one of [`Lab::up`].
     pub fn to_come(name: &str) -> Lab {
-        Lab { name: name.to_string(), keeper: Some(Keeper::of(name)) }
-    }
-
-    /// A lab that was started elsewhere, or does not exist. It is not taken down.
-    pub fn named(name: &str) -> Lab {
-        Lab { name: name.to_string(), keeper: None }
+        Lab { name: name.to_string(), _keeper: Keeper::of(name) }
     }
 
     /// Name of the lab.
@@ -177,7 +171,7 @@ impl Lab {
     }
 
     /// A command that runs a shell script in a node as the given user.
-    pub fn command_as(&self, user: &str, node: &str, script: &str) -> Command {
+    fn command_as(&self, user: &str, node: &str, script: &str) -> Command {
         let mut command = moslab();
         command.args(["exec", "--name", &self.name, "--user", user, node, "--", "sh", "-c", script]);
         command
@@ -201,6 +195,46 @@ impl Lab {
     /// Starts a shell script in a node as the given user, and keeps its output.
     pub fn start_as(&self, user: &str, node: &str, script: &str) -> Running {
         Running::of(self.command_as(user, node, script))
+    }
+
+    /// Runs a shell script in a node as root, and returns the JSON that it prints. The script must succeed.
+    #[track_caller]
+    pub fn json(&self, node: &str, script: &str) -> Value {
+        let said = self.sh(node, script).ok();
+        serde_json::from_str(&said).unwrap_or_else(|error| panic!("{error}: {said}"))
+    }
+
+    /// Starts a shell script in node 1, and waits until its job is known there.
+    #[track_caller]
+    pub fn start_job(&self, job: &str, script: &str) -> Running {
+        let running = self.start("node1", script);
+        self.await_job("node1", job);
+        running
+    }
+
+    /// [`Lab::start_job`], and then a move to node 2.
+    #[track_caller]
+    pub fn start_away(&self, job: &str, script: &str) -> Running {
+        let running = self.start_job(job, script);
+        self.migrate(job, "node2");
+        running
+    }
+
+    /// The log of a node's daemon and shepherds.
+    pub fn log(&self, node: &str) -> String {
+        self.verb("logs", &[node]).stdout
+    }
+
+    /// Waits until node 1's log contains these words.
+    #[track_caller]
+    pub fn await_log(&self, words: &str) {
+        wait_until(words, || self.log("node1").contains(words));
+    }
+
+    /// The moves in node 1's history.
+    #[track_caller]
+    pub fn moves(&self) -> Vec<Value> {
+        serde_json::from_value(self.json("node1", "mosctl history --json")).expect("a list")
     }
 
     fn state(&self) -> Value {
@@ -234,7 +268,7 @@ impl Lab {
     /// Waits until a file is in node 1's `/srv`.
     #[track_caller]
     pub fn await_file(&self, name: &str) {
-        wait_for(name, || self.srv("node1", name).exists().then_some(()));
+        wait_until(name, || self.srv("node1", name).exists());
     }
 
     /// Waits until a file in node 1's `/srv` contains these words.
@@ -253,18 +287,12 @@ impl Lab {
     #[track_caller]
     pub fn await_gone(&self, nodes: &[&str], words: &str) {
         let has_one = |node: &&str| self.sh(node, "ps -eo args").stdout.contains(words);
-        wait_for(&format!("the end of `{words}` on {nodes:?}"), || {
-            (!nodes.iter().any(has_one)).then_some(())
-        });
+        wait_until(&format!("the end of `{words}` on {nodes:?}"), || !nodes.iter().any(has_one));
     }
 
     /// The processes that a node's daemon knows.
     pub fn processes(&self, node: &str) -> Vec<Value> {
-        let ran = self.sh(node, "mosps -a --json");
-        match serde_json::from_str(&ran.ok()).expect("mosps prints JSON") {
-            Value::Array(list) => list,
-            other => panic!("mosps printed no list: {other}"),
-        }
+        serde_json::from_value(self.json(node, "mosps -a --json")).expect("a list")
     }
 
     /// The process of a job, as its home's daemon reports it.
@@ -278,6 +306,30 @@ impl Lab {
         // An earlier job of that name that was lost is still shown for a while.
         let is_it = |process: &Value| process["job"] == job && process["state"] != "lost";
         wait_for(&format!("job {job}"), || self.processes(home).into_iter().find(is_it)?["pid"].as_i64())
+    }
+
+    /// The node on which a job of node 1 runs.
+    #[track_caller]
+    pub fn place(&self, job: &str) -> String {
+        self.job("node1", job).expect("it runs")["node"].as_str().expect("a name").into()
+    }
+
+    /// Waits until a job of node 1 is on this node.
+    #[track_caller]
+    pub fn await_place(&self, job: &str, node: &str) {
+        wait_for(&format!("job {job} on {node}"), || self.job("node1", job).filter(|it| it["node"] == node));
+    }
+
+    /// Waits until node 1 knows a job no more.
+    #[track_caller]
+    pub fn await_end(&self, job: &str) {
+        wait_until(&format!("the end of job {job}"), || self.job("node1", job).is_none());
+    }
+
+    /// Waits until a job of node 1 has started again from a checkpoint.
+    #[track_caller]
+    pub fn await_restart(&self) {
+        self.until("node1", "mosctl history | grep restarted");
     }
 
     /// Waits until a node's daemon counts so many nodes as up.
@@ -330,7 +382,7 @@ impl Lab {
         };
         let enough = crossed() + (mib << 20);
         let mut moving = self.start("node1", &format!("migrate job:{job} {to}"));
-        wait_for("the middle of the move", || (crossed() >= enough || !moving.runs()).then_some(()));
+        wait_until("the middle of the move", || crossed() >= enough || !moving.runs());
         assert!(moving.runs(), "the move has ended before its middle: {:?}", moving.end());
         moving
     }
@@ -346,8 +398,8 @@ impl Drop for Lab {
     fn drop(&mut self) {
         if std::thread::panicking() {
             for node in ["node1", "node2", "node3"] {
-                let log = self.verb("logs", &[node]);
-                let lines: Vec<&str> = log.stdout.lines().rev().take(30).collect();
+                let log = self.log(node);
+                let lines: Vec<&str> = log.lines().rev().take(30).collect();
                 let tail: Vec<&str> = lines.into_iter().rev().collect();
                 eprintln!("--- the end of {node}'s log:\n{}", tail.join("\n"));
                 let list = [
@@ -363,7 +415,6 @@ impl Drop for Lab {
             }
         }
         let down = self.verb("down", &[]);
-        drop(self.keeper.take());
         if down.status != 0 && !std::thread::panicking() {
             panic!("the lab does not go: {}", down.stderr);
         }
@@ -415,6 +466,12 @@ impl Drop for Running {
             }
         }
     }
+}
+
+/// Waits until a condition holds. Fails after [`PATIENCE`].
+#[track_caller]
+pub fn wait_until(what: &str, mut holds: impl FnMut() -> bool) {
+    wait_for(what, || holds().then_some(()));
 }
 
 /// Asks again and again until there is an answer. Fails after [`PATIENCE`].

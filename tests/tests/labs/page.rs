@@ -13,12 +13,15 @@ use browser::Browser;
 use large::{Large, MARKUP};
 use serde_json::{Value, json};
 use std::time::Duration;
-use systest::lab::{Lab, wait_for};
+use systest::lab::{Lab, wait_for, wait_until};
 
 const ADDRESS: &str = "127.0.0.1:7780";
 
-/// A lab whose first node serves the page, and a browser on that node.
-fn lab_with_page(nodes: u32) -> (Lab, Browser) {
+/// A lab whose first node serves the page, and a browser on that node. `None`: the test is skipped.
+fn lab_with_page(nodes: u32) -> Option<(Lab, Browser)> {
+    if !(systest::can_run_labs() && browser::is_installed()) {
+        return None;
+    }
     let lab = Lab::up(nodes);
     let settings = lab.srv("node1", "../etc/migd.toml");
     std::fs::write(settings, format!("web = '{ADDRESS}'\n")).expect("written");
@@ -28,7 +31,7 @@ fn lab_with_page(nodes: u32) -> (Lab, Browser) {
         lab.sh(&format!("node{number}"), "mosctl lstay").ok();
     }
     let browser = Browser::start(Some(lab.init("node1")));
-    (lab, browser)
+    Some((lab, browser))
 }
 
 /// Starts a job of this user, and returns the selector of its chip.
@@ -49,11 +52,7 @@ fn arrives(browser: &mut Browser, chip: &str, node: &str) {
 
 #[test]
 fn a_user_moves_processes_with_mouse_and_keyboard() {
-    require_labs!();
-    if !browser::is_installed() {
-        return;
-    }
-    let (lab, mut browser) = lab_with_page(3);
+    let Some((lab, mut browser)) = lab_with_page(3) else { return };
     let user = lab.user();
     // The job's home is not the node that serves the page.
     let chip = start(&lab, &user, "node2", "solver", "sleep 654");
@@ -112,7 +111,7 @@ fn a_user_moves_processes_with_mouse_and_keyboard() {
     browser.click("[data-act=end]", 1);
     browser.click("#question[open] #yes", 1);
     browser.until_text("#finished", "solver killed (143)");
-    wait_for("its end", || lab.job("node2", "solver").is_none().then_some(()));
+    wait_until("its end", || lab.job("node2", "solver").is_none());
     assert_eq!(browser.complaints, Vec::<String>::new());
 }
 
@@ -176,8 +175,7 @@ fn sixty_nodes_and_two_thousand_processes_fit_any_window() {
 #[test]
 #[ignore = "makes the README's picture: see the top of this file"]
 fn pictures() {
-    require_labs!();
-    let (lab, mut browser) = lab_with_page(4);
+    let Some((lab, mut browser)) = lab_with_page(4) else { return };
     (1..=4).for_each(|number| drop(lab.sh(&format!("node{number}"), "mosctl nolstay").ok()));
     lab.sh("node1", "seq 3000000 >/tmp/reads.txt; printf 'all: a b\\na b:\\n\\t@exec sha256sum /dev/zero\\n' >/tmp/Makefile").ok();
     lab.sh("node1", "echo 'grid = list(range(2000000))\nwhile True: sum(grid)' >/tmp/solve.py").ok();

@@ -22,12 +22,13 @@ pub fn go_on(lab: &Lab, name: &str) {
 /// Starts a program as the job `away` of an ordinary user.
 pub fn start(lab: &Lab, program: &str) -> Running {
     lab.put("jobs/job.py", format!("{WAIT}{program}"));
+    lab.start_job("away", &format!("cd /srv/jobs && {} mosrun -J away /usr/bin/python3 job.py", as_user(lab)))
+}
+
+/// The words before a command of root's that run it as the lab's ordinary user.
+pub fn as_user(lab: &Lab) -> String {
     let user = lab.user();
-    let as_user = format!("setpriv --reuid {user} --regid $(id -g {user}) --clear-groups");
-    let running =
-        lab.start("node1", &format!("cd /srv/jobs && {as_user} mosrun -J away /usr/bin/python3 job.py"));
-    lab.await_job("node1", "away");
-    running
+    format!("setpriv --reuid {user} --regid $(id -g {user}) --clear-groups")
 }
 
 /// Waits for a step, at which the job has to be on this node.
@@ -38,13 +39,21 @@ pub fn expect_at(lab: &Lab, name: &str, node: &str) {
     let job = wait_for("the end of its move", || {
         Some(lab.job("node1", "away").expect("it runs")).filter(|job| job["state"] != "moving")
     });
-    assert_eq!(job["node"], node, "at step {name}: {}", lab.verb("logs", &["node1"]).stdout);
+    assert_eq!(job["node"], node, "at step {name}: {}", lab.log("node1"));
 }
 
 /// [`expect_at`], and then [`go_on`].
 #[track_caller]
 pub fn pass_at(lab: &Lab, name: &str, node: &str) {
     expect_at(lab, name, node);
+    go_on(lab, name);
+}
+
+/// [`expect_at`], a move to another node with any options of `migrate`, and then [`go_on`].
+#[track_caller]
+pub fn move_at(lab: &Lab, name: &str, node: &str, to: &str) {
+    expect_at(lab, name, node);
+    lab.migrate("away", to);
     go_on(lab, name);
 }
 
@@ -61,9 +70,7 @@ pub fn toured(lab: &Lab, program: &str, nodes: &[&str]) -> String {
 pub fn tour(lab: &Lab, nodes: &[&str]) {
     let mut at = "node1";
     for (step, to) in nodes.iter().enumerate() {
-        expect_at(lab, &step.to_string(), at);
-        lab.migrate("away", to);
-        go_on(lab, &step.to_string());
+        move_at(lab, &step.to_string(), at, to);
         at = to.split(' ').next().unwrap_or(to);
     }
 }

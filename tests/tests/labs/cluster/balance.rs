@@ -5,7 +5,7 @@ use std::collections::HashMap;
 use std::process::Command;
 use std::time::{Duration, Instant};
 use std::{fs, thread};
-use systest::lab::{Lab, Ran, wait_for};
+use systest::lab::{Lab, Ran, wait_for, wait_until};
 
 /// CPUs of the nodes, as 1 : 1 : 2.
 const SPEEDS: [f64; 3] = [0.4, 0.4, 0.8];
@@ -101,8 +101,7 @@ fn twelve_jobs_on_three_unequal_nodes() {
         let said = fs::read_to_string(lab.srv("node1", &format!("out.{rounds}"))).expect("an output");
         assert_eq!(said, format!("{}\n", result_of(rounds)), "the job of {rounds} rounds");
     }
-    let history: Value = serde_json::from_str(&lab.sh("node1", "mosctl history --json").ok()).expect("JSON");
-    let moves = history.as_array().expect("a list").iter().filter(|one| one["phase"] == "done").count();
+    let moves = lab.moves().iter().filter(|one| one["phase"] == "done").count();
     let best = optimum(&lengths, &SPEEDS);
     println!("makespan {makespan:.1} s, optimum {best:.1} s, ratio {:.2}, {moves} moves", makespan / best);
     assert!(moves >= 2, "work has left the node on which it was started");
@@ -139,15 +138,14 @@ fn who_needs_its_home_stays_on_a_busy_one_and_who_computes_leaves() {
     // The balancer must have considered the other jobs as well.
     for job in ["walker", "writer"] {
         let pid = lab.await_job("node1", job);
-        wait_for(&format!("a decision about the {job}"), || {
+        wait_until(&format!("a decision about the {job}"), || {
             let why = lab.sh("node1", &format!("mosctl why {pid}")).stdout;
-            (why.contains("calls for each second of CPU time") && why.contains("waits_there")).then_some(())
+            why.contains("calls for each second of CPU time") && why.contains("waits_there")
         });
     }
-    let history: Value = serde_json::from_str(&lab.sh("node1", "mosctl history --json").ok()).expect("JSON");
-    let moved: Vec<&Value> = history.as_array().expect("a list").iter().map(|one| &one["job"]).collect();
+    let moves = lab.moves();
     // To start a program takes twice as long away, and several times as long on a busy node.
-    assert!(moved.iter().all(|job| **job == "loop" || **job == "script"), "{history}");
+    assert!(moves.iter().all(|one| one["job"] == "loop" || one["job"] == "script"), "{moves:?}");
 }
 
 /// A pool whose workers share memory with their parent. They run for long enough to be worth a node each.
@@ -173,9 +171,9 @@ fn the_workers_of_a_pool_get_a_node_each() {
     let lab = lab!(3, "--cpus-per-node", "0.3");
     let pool = "import multiprocessing; multiprocessing.Pool(3).map(sum, [range(9_000_000)] * 9999, 1)";
     let _pool = lab.start("node1", &format!("sleep 2; exec mosrun python3 -c '{pool}'"));
-    wait_for("workers on both other nodes", || {
+    wait_until("workers on both other nodes", || {
         let all = lab.processes("node1");
-        ["node2", "node3"].iter().all(|node| all.iter().any(|one| one["node"] == *node)).then_some(())
+        ["node2", "node3"].iter().all(|node| all.iter().any(|one| one["node"] == *node))
     });
 }
 
@@ -191,10 +189,10 @@ fn a_build_leaves_a_busy_home_as_a_whole() {
     lab.put("build", BUILD);
     let _busy = [(); 2].map(|()| lab.start("node1", "exec perl -e '1 while 1'"));
     let _build = lab.start("node1", "exec mosrun -J build sh /srv/build");
-    wait_for("the build to be away", || {
+    wait_until("the build to be away", || {
         let build: Vec<Value> =
             lab.processes("node1").into_iter().filter(|process| process["job"] == "build").collect();
-        (!build.is_empty() && build.iter().all(|process| process["node"] != "node1")).then_some(())
+        !build.is_empty() && build.iter().all(|process| process["node"] != "node1")
     });
 }
 
@@ -204,7 +202,7 @@ fn programs_that_run_for_long_get_nodes_of_their_own() {
     lab.put("beside", BESIDE);
     let _busy = [(); 2].map(|()| lab.start("node1", "exec perl -e '1 while 1'"));
     let _beside = lab.start("node1", "exec mosrun -J beside sh /srv/beside");
-    wait_for("both programs to be on nodes of their own", || {
+    wait_until("both programs to be on nodes of their own", || {
         let is_program = |process: &Value| {
             process["job"] == "beside"
                 && process["command"].as_str().is_some_and(|words| words.starts_with("perl"))
@@ -217,18 +215,12 @@ fn programs_that_run_for_long_get_nodes_of_their_own() {
             .collect();
         nodes.sort_unstable();
         nodes.dedup();
-        (nodes.len() == 2 && nodes.iter().all(|node| !node.contains("node1"))).then_some(())
+        nodes.len() == 2 && nodes.iter().all(|node| !node.contains("node1"))
     });
 }
 
 /// Starts programs of some 50 ms, as long as there is no file `/srv/files`.
 const SCRIPT: &str = "until [ -e /srv/files ]; do perl -e '$x += $_ for 1..1_500_000'; done";
-
-fn await_script_on(lab: &Lab, node: &str) {
-    wait_for(&format!("the script to be on {node}"), || {
-        (lab.job("node1", "script")?["node"] == node).then_some(())
-    });
-}
 
 #[test]
 fn a_script_leaves_a_rival_and_comes_home_while_it_works_on_files() {
@@ -239,9 +231,9 @@ fn a_script_leaves_a_rival_and_comes_home_while_it_works_on_files() {
     // The rival is no job, and has run for a shorter time.
     thread::sleep(Duration::from_secs(4));
     let _rival = lab.start("node1", &SCRIPT.replace("files", "never"));
-    await_script_on(&lab, "node2");
+    lab.await_place("script", "node2");
     lab.put("files", "");
-    await_script_on(&lab, "node1");
+    lab.await_place("script", "node1");
 }
 
 #[test]
@@ -250,8 +242,8 @@ fn a_pipeline_leaves_as_a_whole_after_its_script_has_copied_files() {
     let script = "cp -a /usr/include/linux /srv; seq inf | sed s/1/2/ | awk '{ print $1 + 1 }' | md5sum";
     lab.put("script", script);
     let _script = lab.start("node1", "exec mosrun -J script sh /srv/script");
-    wait_for("the shell and its four programs to be away", || {
-        (lab.processes("node1").iter().filter(|one| one["node"] == "node2").count() == 5).then_some(())
+    wait_until("the shell and its four programs to be away", || {
+        lab.processes("node1").iter().filter(|one| one["node"] == "node2").count() == 5
     });
 }
 
@@ -266,14 +258,13 @@ fn who_fills_its_node_leaves_before_it_is_full() {
     // A process that runs out of memory is lost, so it must leave even with the balancer off.
     lab.sh("node1", "mosctl policy set balance=off").ok();
     let running = lab.start("node1", "mosrun -J grows perl /srv/grows.pl");
-    wait_for("the job to leave", || (lab.job("node1", "grows")?["node"] == "node2").then_some(()));
+    lab.await_place("grows", "node2");
     let decided = lab.sh("node1", "mosctl history --decisions").ok();
     assert!(decided.contains("short of memory"), "{decided}");
     lab.put("go", b"");
     assert_eq!(running.end().ok(), "262144000\n");
     // A recorded decision can be made again.
-    let same = lab.sh("node1", "mosctl policy simulate --set keep_memory_ms=1 --json").ok();
-    let same: Value = serde_json::from_str(&same).expect("JSON");
+    let same = lab.json("node1", "mosctl policy simulate --set keep_memory_ms=1 --json");
     assert!(same["differences"].as_array().is_some_and(Vec::is_empty), "{same}");
     assert!(same["moves_before"].as_u64() > Some(0), "{same}");
 }
@@ -282,10 +273,9 @@ fn who_fills_its_node_leaves_before_it_is_full() {
 fn a_process_is_not_its_own_rival_for_the_best_node() {
     let lab = lab!(2, "--cpus-per-node", "0.4,0.22");
     lab.sh("node1", "mosctl policy set balance=off").ok();
-    let _job = lab.start("node1", "exec mosrun -J loop perl -e '1 while 1'");
-    lab.await_job("node1", "loop");
+    let _job = lab.start_job("loop", "exec mosrun -J loop perl -e '1 while 1'");
     lab.sh("node1", "sleep 4; migrate job:loop best").ok();
-    assert_eq!(lab.job("node1", "loop").expect("it runs")["node"], "node1");
+    assert_eq!(lab.place("loop"), "node1");
     lab.sh("node1", "migrate job:loop node2 && sleep 2 && migrate job:loop best").ok();
-    assert_eq!(lab.job("node1", "loop").expect("it runs")["node"], "node1");
+    assert_eq!(lab.place("loop"), "node1");
 }

@@ -7,7 +7,7 @@
 use rand::rngs::SmallRng;
 use rand::{RngExt, SeedableRng};
 use std::time::{Duration, Instant};
-use systest::lab::{Lab, wait_for};
+use systest::lab::{Lab, wait_until};
 use systest::setting;
 
 const NODES: [&str; 3] = ["node1", "node2", "node3"];
@@ -40,9 +40,7 @@ fn no_job_is_lost_to_moves_and_restarts() {
         lab.start(node, &format!("for job in {}; do {each} done; wait", own.join(" ")))
     };
     let running = NODES.map(start);
-    (0..jobs).for_each(|job| {
-        wait_for("a log", || lab.srv(home_of(job), &format!("{job}.log")).exists().then_some(()))
-    });
+    (0..jobs).for_each(|job| wait_until("a log", || lab.srv(home_of(job), &format!("{job}.log")).exists()));
     let (mut random, begun, mut moves, mut restarts) = (SmallRng::seed_from_u64(1), Instant::now(), 0, 0);
     while begun.elapsed().as_secs() < seconds {
         let (next, job) = (Instant::now() + pause, random.random_range(0..jobs));

@@ -11,11 +11,11 @@ fn a_program_in_the_background_is_the_jobs_and_a_drained_node_stays_drained() {
     lab.sh("node1", "mosrun -J solver sh -c 'sleep 600 >/dev/null 2>&1 </dev/null &'").ok();
     let pid = lab.await_job("node1", "solver");
     lab.migrate("solver", "node2");
-    assert_eq!(lab.job("node1", "solver").expect("known")["node"], "node2");
+    assert_eq!(lab.place("solver"), "node2");
     lab.migrate("solver", "home");
     // A job in the background can also start on another node.
     lab.sh("node1", "mosrun -J other -r node2 sh -c 'sleep 600 >/dev/null 2>&1 </dev/null &'").ok();
-    wait_for("its start on node2", || (lab.job("node1", "other")?["node"] == "node2").then_some(()));
+    lab.await_place("other", "node2");
 
     // The daemon restarts in the middle of maintenance, as in an upgrade.
     lab.sh("node1", "mosctl drain node2").ok();

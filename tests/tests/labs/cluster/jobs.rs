@@ -2,7 +2,7 @@
 
 use std::io::Write;
 use std::time::{Duration, Instant};
-use systest::lab::wait_for;
+use systest::lab::{wait_for, wait_until};
 use systest::worker;
 
 #[test]
@@ -44,9 +44,7 @@ fn ends_are_reported_as_they_are_after_a_move() {
     // Each job waits until it has been moved, and then ends in its own way.
     let end = |job: &str, last: &str| {
         let perl = format!("select undef, undef, undef, 0.05 until -e '/srv/go-{job}'; {last}");
-        let running = lab.start("node1", &format!("mosrun -J {job} perl -e \"{perl}\" & wait $!; echo $?"));
-        lab.await_job("node1", job);
-        lab.migrate(job, "node2");
+        let running = lab.start_away(job, &format!("mosrun -J {job} perl -e \"{perl}\" & wait $!; echo $?"));
         lab.put(&format!("go-{job}"), b"");
         running.end().ok()
     };
@@ -60,19 +58,15 @@ fn sleep_and_pipes_go_on_after_a_move() {
     let lab = still_lab!(2);
     let mut longer = lab.start("node1", "sleep 60");
     let started = Instant::now();
-    let sleeper = lab.start("node1", "mosrun -J nap sleep 10 & wait $!; echo $?");
-    lab.await_job("node1", "nap");
-    lab.migrate("nap", "node2");
+    let sleeper = lab.start_away("nap", "mosrun -J nap sleep 10 & wait $!; echo $?");
     assert_eq!(sleeper.end().ok(), "0\n");
     assert!(started.elapsed() > Duration::from_secs(10), "it has slept for less than it should");
     assert!(longer.runs(), "it has slept for as long as one that sleeps for a minute");
 
-    let cat = lab.start(
-        "node1",
+    let cat = lab.start_away(
+        "cat",
         "(echo before; while ! test -e /srv/go; do sleep 0.1; done; echo after) | mosrun -J cat cat",
     );
-    lab.await_job("node1", "cat");
-    lab.migrate("cat", "node2");
     lab.put("go", b"");
     assert_eq!(cat.end().ok(), "before\nafter\n");
 }
@@ -154,8 +148,8 @@ fn a_signal_to_a_single_thread_reaches_it_away() {
     lab.put("waits.py", THREAD_WAITS);
     let running = lab.start("node1", "mosrun -J one python3 /srv/waits.py");
     let pid = lab.await_job("node1", "one");
-    wait_for("its second thread", || {
-        (lab.sh("node1", &format!("ls /proc/{pid}/task")).stdout.lines().count() == 2).then_some(())
+    wait_until("its second thread", || {
+        lab.sh("node1", &format!("ls /proc/{pid}/task")).stdout.lines().count() == 2
     });
     lab.migrate("one", "node2");
     // No command sends a signal by tgkill(2).
@@ -188,11 +182,11 @@ fn a_gibibyte_goes_out_and_comes_back() {
     assert!(lab.migrate_bytes("big", "home") < 512 << 20);
     lab.sh("node1", "mosctl policy set keep_memory_ms=1000").ok();
     lab.migrate("big", "node2");
-    wait_for("home's memory to be given back", || (resident() < 64 * 1024).then_some(()));
+    wait_until("home's memory to be given back", || resident() < 64 * 1024);
     let shown = lab.sh("node1", &format!("ps -o pid=,args= -p {pid}")).ok();
     assert_eq!(shown.trim(), format!("{pid} {command}"), "ps at home still shows it");
     lab.migrate("big", "home");
-    wait_for("the memory to be at home again", || (resident() > 1024 * 1024).then_some(()));
+    wait_until("the memory to be at home again", || resident() > 1024 * 1024);
     let wanted = worker::end(&lab, 1024, 400);
     assert_eq!(running.end().ok(), wanted);
 }

@@ -12,13 +12,7 @@ const JOB: &str = "print getpriority(0, 0); select undef, undef, undef, 0.05 unt
 fn start(lab: &Lab, job: &str, options: &str) -> systest::lab::Running {
     // Each job has its own script, as an earlier job may not have read its script yet.
     lab.put(&format!("{job}.pl"), JOB);
-    let running = lab.start("node1", &format!("mosrun -J {job} {options} perl /srv/{job}.pl"));
-    lab.await_job("node1", job);
-    running
-}
-
-fn node_of(lab: &Lab, job: &str) -> String {
-    lab.job("node1", job).expect("a job")["node"].as_str().expect("a name").to_string()
+    lab.start_job(job, &format!("mosrun -J {job} {options} perl /srv/{job}.pl"))
 }
 
 #[test]
@@ -30,7 +24,7 @@ fn a_node_is_emptied_and_filled_again() {
     }
     lab.sh("node1", "mosctl drain node2 --deadline 60s").ok();
     for job in ["a", "b", "c"] {
-        assert_ne!(node_of(&lab, job), "node2", "{job}");
+        assert_ne!(lab.place(job), "node2", "{job}");
     }
     let refused = lab.sh("node1", "migrate job:a node2");
     assert_eq!(refused.status, 3, "{}", refused.stderr);
@@ -49,7 +43,7 @@ fn a_node_is_emptied_and_filled_again() {
     lab.migrate("a", "node2");
     // Guests that are expelled can only go home.
     lab.sh("node2", "mosctl expel").ok();
-    assert_eq!(node_of(&lab, "a"), "node1");
+    assert_eq!(lab.place("a"), "node1");
     lab.put("go", b"");
     for job in running {
         assert_eq!(job.end().ok(), "00\n");

@@ -1,7 +1,7 @@
 //! Tests where jobs run that are larger than one node, or that say what they need (`-b`, `-j`, `-m`).
 
 use serde_json::Value;
-use systest::lab::{Lab, wait_for};
+use systest::lab::{Lab, wait_for, wait_until};
 
 const ALL: [&str; 3] = ["node1", "node2", "node3"];
 /// Ends before its CPU time alone shows a long run.
@@ -21,7 +21,7 @@ fn nodes_of(lab: &Lab, command: &str) -> Vec<String> {
 }
 
 fn await_nodes(lab: &Lab, command: &str, wanted: &[&str]) {
-    wait_for(&format!("`{command}` on {wanted:?}"), || (nodes_of(lab, command) == wanted).then_some(()));
+    wait_until(&format!("`{command}` on {wanted:?}"), || nodes_of(lab, command) == wanted);
 }
 
 #[test]
@@ -32,12 +32,12 @@ fn a_pool_between_shells_spreads_soon_after_an_earlier_step() {
     lab.put("pool.sh", script);
     let job = lab.start("node1", "cd /srv && mosrun sh -c 'sh pool.sh; echo done'");
     // The first workers may end before the last ones leave. Each goes with its `timeout`.
-    wait_for("single workers on both hosts", || {
-        let moves: Vec<Value> = serde_json::from_str(&lab.sh("node1", "mosctl history --json").ok()).ok()?;
+    wait_until("single workers on both hosts", || {
+        let moves = lab.moves();
         let is_single = |one: &&Value| {
             one["phase"] == "done" && one["pids"].as_array().is_some_and(|pids| pids.len() <= 2)
         };
-        ALL[1..].iter().all(|node| moves.iter().filter(is_single).any(|one| one["to"] == *node)).then_some(())
+        ALL[1..].iter().all(|node| moves.iter().filter(is_single).any(|one| one["to"] == *node))
     });
     lab.sh("node1", "touch /srv/enough").ok();
     assert_eq!(job.end().ok(), "done\n");
@@ -51,13 +51,13 @@ fn a_family_that_fits_on_no_node_is_parted() {
     let job = lab.start("node1", "cd /srv && mosrun sh -c 'for n in 1 2 3; do perl large.pl & done; wait'");
     await_nodes(&lab, "perl", &ALL);
     // The copies that home retains count as free, and each guest counts once.
-    wait_for("room on each node", || {
+    wait_until("room on each node", || {
         let nodes: Vec<Value> =
             serde_json::from_str(&lab.sh("node1", "mosctl nodes --json").ok()).expect("a list");
         let has_room = |node: &Value| {
             node["mem_available_bytes"].as_u64().is_some_and(|bytes| (20..170).contains(&(bytes >> 20)))
         };
-        nodes.iter().all(has_room).then_some(())
+        nodes.iter().all(has_room)
     });
     lab.sh("node1", "touch /srv/enough").ok();
     assert_eq!(job.end().ok(), "136314880\n".repeat(3));
@@ -114,7 +114,7 @@ fn a_job_keeps_to_the_nodes_of_its_list() {
 fn a_pin_of_a_job_holds_for_its_next_programs_and_a_refused_one_for_none() {
     let lab = lab!(2);
     lab.sh("node2", "mosctl block").ok();
-    wait_for("the news", || lab.sh("node1", "mosctl nodes").ok().contains("block").then_some(()));
+    wait_until("the news", || lab.sh("node1", "mosctl nodes").ok().contains("block"));
     let refused = lab.sh("node1", "mosrun -r 2 true");
     assert!(refused.status == 125 && refused.stderr.contains("node2 takes no guests"), "{refused:?}");
     let _job = lab.start("node1", "mosrun -J steps sh -c 'sleep 901; sleep 902; sleep 903; true'");
@@ -136,14 +136,14 @@ fn a_node_on_which_moves_fail_is_avoided() {
     let lab = lab!(3, "--cpus-per-node", "0.1,2,0.3");
     // The daemon goes on, but its shepherds lack descriptors for a sandbox.
     lab.sh("node2", "prlimit --pid $(pgrep -ox migd) --nofile=28:28").ok();
-    wait_for("a job on the second best node", || {
-        let history = lab.sh("node1", "mosrun -j 2-3 sleep 1; mosctl history --json").ok();
-        let moves: Vec<Value> = serde_json::from_str(&history).expect("a list");
+    wait_until("a job on the second best node", || {
+        lab.sh("node1", "mosrun -j 2-3 sleep 1");
+        let moves = lab.moves();
         let has = |to, phase| moves.iter().any(|one| one["to"] == to && one["phase"] == phase);
-        (has("node2", "failed") && has("node3", "done")).then_some(())
+        has("node2", "failed") && has("node3", "done")
     });
     let _job = lab.start("node1", "mosrun -J nap sleep 900");
-    wait_for("the reason", || {
-        lab.sh("node1", "mosctl why job:nap").stdout.contains("moves to node2 keep failing").then_some(())
+    wait_until("the reason", || {
+        lab.sh("node1", "mosctl why job:nap").stdout.contains("moves to node2 keep failing")
     });
 }

@@ -1,6 +1,6 @@
 //! Tests that everything impossible is refused with the right exit code and a reason, and changes nothing.
 
-use systest::lab::{Ran, wait_for};
+use systest::lab::Ran;
 
 /// A worker that has a TCP connection whose close waits, which home does not do for a guest.
 const CONNECTED: &str = r#"
@@ -18,13 +18,10 @@ fn a_connection_that_lingers_is_refused_by_name_and_nothing_stops() {
     lab.put("connected.py", CONNECTED);
     let server = "import socket; one, _ = socket.create_server(('127.0.0.1', 4711)).accept(); one.recv(1)";
     let server = lab.start("node1", &format!("python3 -c \"{server}\""));
-    let listens =
-        || lab.sh("node1", "cat /proc/net/tcp").stdout.contains(":1267 00000000:0000 0A").then_some(());
-    wait_for("a server", listens);
+    lab.until("node1", "grep ':1267 00000000:0000 0A' /proc/net/tcp");
     let job = lab.start("node1", "mosrun -J tcp python3 /srv/connected.py > /srv/out");
     let pid = lab.await_job("node1", "tcp");
-    let out = lab.srv("node1", "out");
-    wait_for("the connection", || std::fs::read_to_string(&out).ok()?.contains("connected").then_some(()));
+    lab.await_text("out", "connected");
     let watching = lab.start(
         "node1",
         &format!("for i in $(seq 400); do grep TracerPid /proc/{pid}/status; sleep 0.002; done | sort -u"),

@@ -1,9 +1,8 @@
 //! Tests `mosrun --spread`: the programs of a build run on all nodes, and their parents stay at home.
 
-use serde_json::Value;
 use std::collections::BTreeSet;
 use std::fs;
-use systest::lab::{Lab, Running, wait_for};
+use systest::lab::{Lab, Running, wait_for, wait_until};
 
 /// Each target computes for a moment, in a child of its shell.
 const MAKEFILE: &str = "all: $(addprefix out,1 2 3 4 5 6 7 8 9 10 11 12)\nout%:\n\
@@ -20,13 +19,13 @@ fn a_build_runs_on_all_nodes() {
         let made = fs::read_to_string(lab.srv("node1", &format!("out{target}"))).expect("made");
         assert_eq!(made, format!("{target} {result}\n0\n"));
     }
-    let history: Value = serde_json::from_str(&lab.sh("node1", "mosctl history --json").ok()).expect("JSON");
-    let moves = history.as_array().expect("a list").iter().filter(|one| one["phase"] == "done");
+    let history = lab.moves();
+    let moves = history.iter().filter(|one| one["phase"] == "done");
     let places: BTreeSet<&str> = moves.filter_map(|one| one["to"].as_str()).collect();
-    assert_eq!(places, BTreeSet::from(["node2", "node3"]), "{history}");
+    assert_eq!(places, BTreeSet::from(["node2", "node3"]), "{history:?}");
     for node in ["node2", "node3"] {
         let guests = || lab.sh(node, "pgrep -f '[m]igd shepherd host'").stdout;
-        wait_for(&format!("{node} to be empty"), || guests().trim().is_empty().then_some(()));
+        wait_until(&format!("{node} to be empty"), || guests().trim().is_empty());
     }
 }
 
@@ -65,9 +64,7 @@ fn programs_of_a_script_that_needs_its_busy_home_are_placed_one_after_the_other(
 
 fn await_placement(lab: &Lab, node: &str) {
     wait_for(&format!("a run that is placed on {node}"), || {
-        let history = lab.sh("node1", "mosctl history --json").ok();
-        let moves: Vec<Value> = serde_json::from_str(&history).expect("a list");
-        moves
+        lab.moves()
             .into_iter()
             .find(|one| one["cause"] == "placement" && one["phase"] == "done" && one["to"] == node)
     });
@@ -99,13 +96,10 @@ fn a_fork_server_and_its_daemon_may_die() {
     lab.sh("node1", "mosctl policy set balance=off").ok();
     let count = |node: &str, words: &str| lab.sh(node, &format!("pgrep -c -f '{words}'")).stdout;
     let moves = |name: &str| {
-        let job = lab.start(
-            "node1",
+        lab.start_away(
+            name,
             &format!("mosrun -J {name} sh -c 'until [ -e /srv/{name} ]; do sleep 0.1; done'; echo $?"),
-        );
-        lab.await_job("node1", name);
-        lab.migrate(name, "node2");
-        job
+        )
     };
     let end = |name: &str, job: Running| {
         lab.put(name, "");
@@ -119,14 +113,14 @@ fn a_fork_server_and_its_daemon_may_die() {
     let away = moves("away");
     for node in ["node1", "node2"] {
         lab.sh(node, "kill -9 $(pgrep -f '[m]igd --name')").ok();
-        wait_for("the end of the fork server", || (count(node, "[m]igd fork-server") == "0\n").then_some(()));
+        wait_until("the end of the fork server", || count(node, "[m]igd fork-server") == "0\n");
         lab.verb("restart", &["--daemon", node]).ok();
     }
     assert_eq!(end("away", away), "0\n", "shepherds outlive daemon and fork server");
     lab.await_up("node1", 2);
     assert_eq!(end("last", moves("last")), "0\n");
     for node in ["node1", "node2"] {
-        wait_for("the shepherds' end", || (count(node, "[m]igd shepherd") == "0\n").then_some(()));
+        wait_until("the shepherds' end", || count(node, "[m]igd shepherd") == "0\n");
     }
 }
 
@@ -172,7 +166,7 @@ fn a_house_passes_on_no_rights_or_locks_and_may_be_lost_while_it_is_vacant() {
     require_labs!();
     let lab = slow_home();
     let (mut job, vacant) = (spread(&lab, LEAVINGS), lab.srv("node1", "vacant"));
-    wait_for("the last sandbox", || (vacant.exists() || !job.runs()).then_some(()));
+    wait_until("the last sandbox", || vacant.exists() || !job.runs());
     lab.sh("node2", "pkill -9 -f '[s]hepherd host'");
     lab.sh("node1", "rm -f /srv/vacant").ok();
     assert_eq!(
@@ -237,7 +231,7 @@ fn a_program_for_which_no_node_was_free_is_placed_later() {
     lab.sh("node2", "mosctl block").ok();
     let job = spread(&lab, "./placed; echo away");
     let has_computed = || lab.sh("node1", "[ $(ps -o times= -C placed) -ge 1 ]").status == 0;
-    wait_for("a second of work at home", || has_computed().then_some(()));
+    wait_until("a second of work at home", has_computed);
     lab.sh("node2", "mosctl noblock").ok();
     assert_eq!(job.end().ok(), "1 away\n");
 }

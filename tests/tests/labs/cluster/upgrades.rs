@@ -2,7 +2,7 @@
 //! the nodes begin with a copy of this one.
 
 use systest::build::program;
-use systest::lab::{Lab, wait_for};
+use systest::lab::Lab;
 use systest::worker;
 
 const NODES: [&str; 3] = ["node1", "node2", "node3"];
@@ -28,8 +28,7 @@ fn jobs_at_home_and_away_outlive_an_upgrade_and_move_again() {
     let jobs =
         [("here", ""), ("saved_here", saved), ("away", ""), ("saved_away", saved)].map(|(name, options)| {
             let job =
-                lab.start("node1", &format!("mosrun -J {name} {options} {}", worker::command(4, 50, 0.02)));
-            lab.await_job("node1", name);
+                lab.start_job(name, &format!("mosrun -J {name} {options} {}", worker::command(4, 50, 0.02)));
             (name, job)
         });
     for name in ["away", "saved_away"] {
@@ -40,7 +39,7 @@ fn jobs_at_home_and_away_outlive_an_upgrade_and_move_again() {
     NODES.iter().for_each(|node| install(&lab, node, "umount --lazy"));
     NODES.iter().for_each(|node| lab.await_up(node, 3));
     for name in ["away", "saved_away"] {
-        wait_for("its place", || (lab.job("node1", name)?["node"] == "node2").then_some(()));
+        lab.await_place(name, "node2");
         let refused = lab.sh("node1", &format!("migrate job:{name} node3"));
         assert!(refused.status == 3 && refused.stderr.contains("home` first"), "{refused:?}");
     }

@@ -1,7 +1,7 @@
 //! Tests that a user sees and signals the jobs of the whole cluster from any node, and learns what they did.
 
 use serde_json::{Value, json};
-use systest::lab::{Lab, wait_for};
+use systest::lab::{Lab, wait_for, wait_until};
 use systest::pty::Terminal;
 use systest::skip;
 
@@ -61,7 +61,7 @@ fn a_job_is_seen_and_signalled_from_a_third_node() {
         let states = states(&lab, "node2", "sleep 600");
         (!states.is_empty() && states.chars().all(|one| one == state)).then_some(())
     };
-    wait_for("children away", || (states(&lab, "node2", "sleep 600").len() > 3).then_some(()));
+    wait_until("children away", || states(&lab, "node2", "sleep 600").len() > 3);
     signal("stop");
     wait_for("all to stand", || all_are('T'));
     wait_for("home to show it", || (lab.job("node1", "brood")?["state"] == "stopped").then_some(()));
@@ -88,7 +88,7 @@ fn a_job_is_seen_and_signalled_from_a_third_node() {
         "{history}"
     );
     lab.sh("node2", "mosctl quiet").ok();
-    wait_for("node1 to show it", || lab.sh("node1", "mosctl nodes").ok().contains("quiet").then_some(()));
+    wait_until("node1 to show it", || lab.sh("node1", "mosctl nodes").ok().contains("quiet"));
 }
 
 #[test]
@@ -205,9 +205,9 @@ fn the_queue_is_in_the_metrics_and_in_mosmon_and_looking_does_not_start_it() {
     lab.verb("partition", &["node1"]).ok();
     assert!(!shows(&["migd_queue_up 0", "migd_load"]).contains("migd_queue_tasks"));
     mosmon.expect("trying");
-    wait_for("a stream that says why the queue is missing", || {
+    wait_until("a stream that says why the queue is missing", || {
         let events = lab.sh("node2", &get("/api/stream", 6)).stdout;
-        (events.contains("event: cluster") && events.contains("event: queue\ndata: {\"why\"")).then_some(())
+        events.contains("event: cluster") && events.contains("event: queue\ndata: {\"why\"")
     });
     lab.verb("heal", &[]).ok();
     shows(&["migd_queue_up 1"]);

@@ -1,6 +1,6 @@
 //! Tests the copies of home's files that a host keeps on its disk.
 
-use systest::lab::{Lab, wait_for};
+use systest::lab::{Lab, wait_until};
 
 const LENGTH: u64 = 16 << 20;
 
@@ -13,13 +13,12 @@ fn read_away(lab: &Lab, file: &str) -> u64 {
         );
         counted.ok().parse().expect("a number")
     };
-    let job = lab.start("node1", &format!("mosrun -J reader sh -c 'read line </srv/go; exec cksum {file}'"));
-    lab.await_job("node1", "reader");
-    lab.migrate("reader", "node2");
+    let job =
+        lab.start_away("reader", &format!("mosrun -J reader sh -c 'read line </srv/go; exec cksum {file}'"));
     let before = received();
     lab.sh("node1", "echo >/srv/go").ok();
     assert_eq!(job.end().ok(), lab.sh("node1", &format!("cksum {file}")).ok());
-    wait_for("the job's end", || lab.job("node1", "reader").is_none().then_some(()));
+    lab.await_end("reader");
     received() - before
 }
 
@@ -31,7 +30,7 @@ fn a_file_crosses_the_link_once_and_is_always_homes() {
     lab.sh("node1", &format!("mosctl policy set balance=off && mkfifo /srv/go && {make}")).ok();
     assert!(read_away(&lab, "/srv/open") > LENGTH);
     // A busy host keeps less at a time.
-    wait_for("a read from the cache", || (read_away(&lab, "/srv/open") < LENGTH / 8).then_some(()));
+    wait_until("a read from the cache", || read_away(&lab, "/srv/open") < LENGTH / 8);
 
     // The same length and time of change, and other bytes in the middle.
     let change =

@@ -2,7 +2,7 @@
 
 use std::fs;
 use std::time::{Duration, UNIX_EPOCH};
-use systest::lab::{Lab, Running, wait_for};
+use systest::lab::{Lab, Running, wait_until};
 use systest::setting;
 
 /// Appends numbered records of many lengths to `log` until a write fails. After every 50th, it syncs the file and prints its
@@ -12,16 +12,14 @@ const WRITER: &str = include_str!("../../../programs/files/file_promises/writer.
 /// Starts the writer in `/srv/disk`, and lets it begin on node 2.
 fn writer(lab: &Lab) -> Running {
     lab.put("writer.py", WRITER);
-    let job = lab.start("node1", "cd /srv/disk && mosrun -J writer python3 /srv/writer.py >/srv/said");
-    lab.await_job("node1", "writer");
-    lab.migrate("writer", "node2");
+    let job = lab.start_away("writer", "cd /srv/disk && mosrun -J writer python3 /srv/writer.py >/srv/said");
     lab.sh("node1", "touch /srv/go").ok();
     job
 }
 
 fn lab() -> Lab {
-    let lab = Lab::up_with(2, &["--cpus-per-node", "0", "--bandwidth", "400mbit"]);
-    lab.sh("node1", "mosctl policy set balance=off && mkdir /srv/disk").ok();
+    let lab = Lab::still(2, &["--bandwidth", "400mbit"]);
+    lab.sh("node1", "mkdir /srv/disk").ok();
     lab
 }
 
@@ -48,7 +46,7 @@ fn a_lost_host_leaves_a_beginning_with_all_that_was_synced() {
     for fault in ["node", "shepherd"] {
         let lab = lab();
         let job = writer(&lab);
-        wait_for("some syncs", || (said(&lab).len() > 3).then_some(()));
+        wait_until("some syncs", || said(&lab).len() > 3);
         match fault {
             "node" => lab.verb("kill", &["node2"]).ok(),
             _ => lab.sh("node2", "pkill -9 -f '[m]igd shepherd host'").ok(),
@@ -68,14 +66,12 @@ fn a_guest_is_never_further_ahead_of_home_than_the_write_lag() {
     let lab = lab();
     lab.put("logger.py", LOGGER);
     lab.sh("node1", "mosctl policy set write_lag=0").ok();
-    let job = lab.start("node1", "mosrun -J logger python3 /srv/logger.py");
-    lab.await_job("node1", "logger");
-    lab.migrate("logger", "node2");
+    let job = lab.start_away("logger", "mosrun -J logger python3 /srv/logger.py");
     let now = || UNIX_EPOCH.elapsed().expect("a time").as_secs_f64();
     let length = || fs::metadata(lab.srv("node1", "disk/log")).map_or(0, |log| log.len());
     let write_on = || {
         let before = length();
-        wait_for("further lines", || (length() > before + 500).then_some(()));
+        wait_until("further lines", || length() > before + 500);
     };
     let cuts = [0.0, 0.3].map(|lag| {
         lab.sh("node1", &format!("mosctl policy set write_lag={lag}")).ok();
@@ -156,15 +152,13 @@ fn a_seek_finds_the_end_while_other_threads_ask_for_the_length() {
 }
 
 fn count_in_turns(ways: &[&str], turns: u32) {
-    let lab = lab!(3, "--cpus-per-node", "0");
+    let lab = still_lab!(3);
     lab.put("turns.py", include_str!("../../../programs/files/file_promises/turns.py"));
-    lab.sh("node1", "mosctl policy set balance=off").ok();
     for way in ways {
         let program = format!("/usr/bin/python3 -S turns.py {way}");
         let jobs = ["node1", "node2", "node3"].map(|node| {
             let name = format!("{}-{node}", way.replace('_', "-"));
-            let job = lab.start("node1", &format!("cd /srv && mosrun -J {name} {program} {turns}"));
-            lab.await_job("node1", &name);
+            let job = lab.start_job(&name, &format!("cd /srv && mosrun -J {name} {program} {turns}"));
             if node != "node1" {
                 lab.migrate(&name, node);
             }
@@ -196,12 +190,10 @@ fn a_restart_takes_back_files_that_were_made_and_renamed_ahead() {
     require_labs!();
     let lab = lab();
     lab.put("undone.py", UNDONE);
-    let job = lab.start(
-        "node1",
+    let job = lab.start_away(
+        "undone",
         "cd /srv/disk && mosrun -J undone -A 1h -C /srv/saved /usr/bin/python3 /srv/undone.py",
     );
-    lab.await_job("node1", "undone");
-    lab.migrate("undone", "node2");
     lab.sh("node1", "mosctl checkpoint job:undone && touch /srv/go").ok();
     lab.await_file("disk/last199");
     lab.sh("node1", "touch /srv/made").ok();
@@ -222,9 +214,7 @@ fn a_removal_leaves_mount_points_and_folders_that_are_not_empty() {
     let job = format!(
         "cd /srv/disk/away; mosrun -J remover sh -c 'until [ -e /srv/go ]; do sleep 0.01; done; {remove}'"
     );
-    let job = lab.start("node1", &job);
-    lab.await_job("node1", "remover");
-    lab.migrate("remover", "node2");
+    let job = lab.start_away("remover", &job);
     let wanted = lab.sh("node1", &format!("touch /srv/go; cd /srv/disk/home; {remove}")).ok();
     assert_eq!(job.end().ok(), wanted);
 }
@@ -235,14 +225,12 @@ fn a_restart_brings_back_folders_that_were_removed_ahead() {
     const REMOVER: &str = "until [ -e /srv/go ]; do sleep 0.01; done; [ -e /srv/gone ] && exec find tree; rm -r tree; sleep 1000";
     let lab = lab();
     let wanted = lab.sh("node1", &format!("cd /srv/disk; top=tree bash -ec '{TREE}'; find tree | sort")).ok();
-    let job = lab.start(
-        "node1",
+    let job = lab.start_away(
+        "remover",
         &format!("cd /srv/disk && mosrun -J remover -A 1h -C /srv/saved sh -c '{REMOVER}' | sort"),
     );
-    lab.await_job("node1", "remover");
-    lab.migrate("remover", "node2");
     lab.sh("node1", "mosctl checkpoint job:remover && touch /srv/go").ok();
-    wait_for("the removal", || (!lab.srv("node1", "disk/tree").exists()).then_some(()));
+    wait_until("the removal", || !lab.srv("node1", "disk/tree").exists());
     lab.sh("node1", "touch /srv/gone").ok();
     lab.sh("node2", "pkill -9 -f '[m]igd shepherd host'").ok();
     assert_eq!(job.end().ok(), wanted);

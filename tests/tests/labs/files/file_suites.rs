@@ -37,8 +37,7 @@ fn lab_with(nodes: u32, program: &str) -> Option<Lab> {
 
 /// Puts a guest of node 1 on a node. Returns it, and the words that run a program there beside it, in its sandbox.
 fn house_on(lab: &Lab, node: &str) -> (Running, &'static str) {
-    let guest = lab.start("node1", &format!("mosrun -J {node} sleep 1d"));
-    lab.await_job("node1", node);
+    let guest = lab.start_job(node, &format!("mosrun -J {node} sleep 1d"));
     lab.migrate(node, node);
     (guest, "nsenter -t $(pgrep -oxf 'sleep 1d') -m -p -r -w")
 }

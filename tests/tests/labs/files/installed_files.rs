@@ -1,6 +1,6 @@
 //! Tests the installed files that guests read from their host's disk.
 
-use systest::lab::{Lab, Running, wait_for};
+use systest::lab::{Lab, Running, wait_for, wait_until};
 use systest::skip;
 
 /// Has the file open and mapped, runs each line of `/srv/go`, and then tells the first byte as both show it.
@@ -47,20 +47,18 @@ fn ask(lab: &Lab, line: &str) -> String {
 }
 
 fn is_away(lab: &Lab) -> bool {
-    lab.job("node1", "reader").expect("it lives")["node"] == "node2"
+    lab.place("reader") == "node2"
 }
 
 fn end(lab: &Lab, job: Running) {
     lab.sh("node1", "echo 'os._exit(0)' >/srv/go").ok();
     job.end().ok();
-    wait_for("the job's end", || lab.job("node1", "reader").is_none().then_some(()));
+    lab.await_end("reader");
 }
 
 /// Starts a reader on node 2. Says too whether it maps that node's own file, whose pages then cannot be dropped.
 fn start(lab: &Lab) -> (Running, bool) {
-    let job = lab.start("node1", "mosrun -J reader /usr/bin/python3 -S /srv/reader.py");
-    lab.await_job("node1", "reader");
-    lab.migrate("reader", "node2");
+    let job = lab.start_away("reader", "mosrun -J reader /usr/bin/python3 -S /srv/reader.py");
     assert_eq!(ask(lab, ""), "aa");
     let drop_pages = "sync file && dd if=file iflag=nocache count=0 && fincore -nro PAGES file";
     let is_leased = "grep -q \"LEASE.*:$(stat -c %i file) \" /proc/locks";
@@ -94,7 +92,7 @@ fn a_job_is_home_before_an_installed_file_is_written() {
         let job = start_on_own_file(&lab);
         node.map(|node| lab.sh(node, write).ok());
         assert_eq!(ask(&lab, line), bytes, "{node:?} {line}");
-        wait_for("the job at home", || (!is_away(&lab)).then_some(()));
+        wait_until("the job at home", || !is_away(&lab));
         lab.migrate("reader", "node2");
         assert_eq!(ask(&lab, ""), bytes, "{node:?} {line}, away again");
         end(&lab, job);

@@ -1,7 +1,7 @@
 //! Tests logs that are written on several nodes at once.
 
 use std::fs;
-use systest::lab::{Lab, wait_for};
+use systest::lab::{Lab, wait_until};
 
 /// Waits while there is a file `wait`. Appends numbered lines to its output until there is a file `enough`. Then it leaves their number in a file of its name.
 const LOGGER: &str = r#"my ($name, $n) = (shift, 0);
@@ -39,7 +39,7 @@ fn lab_with_logger() -> Lab {
 fn await_lines(lab: &Lab) {
     let length = || fs::metadata(lab.srv("node1", "log")).map_or(0, |log| log.len());
     let before = length();
-    wait_for("further lines", || (length() > before + 50_000).then_some(()));
+    wait_until("further lines", || length() > before + 50_000);
 }
 
 #[test]
@@ -75,16 +75,14 @@ fn log_from_three_nodes(output: &str) {
 fn a_restart_from_a_checkpoint_repeats_no_line() {
     require_labs!();
     let lab = lab_with_logger();
-    let running = lab.start("node1", "cd /srv && mosrun -J one -A 1h -C /srv/c perl logger.pl one >>log");
-    lab.await_job("node1", "one");
-    lab.migrate("one", "node2");
+    let running = lab.start_away("one", "cd /srv && mosrun -J one -A 1h -C /srv/c perl logger.pl one >>log");
     for _ in 0..2 {
         await_lines(&lab);
         lab.sh("node1", "mosctl checkpoint job:one").ok();
     }
     await_lines(&lab);
     lab.verb("kill", &["node2"]).ok();
-    wait_for("the restart", || lab.sh("node1", "mosctl history").ok().contains("restarted").then_some(()));
+    lab.await_restart();
     lab.sh("node1", "touch /srv/enough").ok();
     running.end().ok();
     check_log(&lab, &["one"]);

@@ -1,7 +1,7 @@
 //! Tests that the files which a guest has touched do not use up home's disk or descriptors.
 
 use crate::steps::{await_step, go_on, pass_at, start, tour, toured};
-use systest::lab::wait_for;
+use systest::lab::wait_until;
 
 const WRITER: &str = include_str!("../../../programs/files/long_stays/writer.py");
 
@@ -15,7 +15,7 @@ fn a_removed_file_frees_its_room_unless_a_guest_has_it_open() {
     await_step(&lab, "made");
     lab.sh("node1", "rm /srv/jobs/disk/*").ok();
     let used = || lab.sh("node1", "df -m --output=used /srv/jobs/disk").ok();
-    wait_for("the room of the closed file", || used().ends_with(" 3\n").then_some(()));
+    wait_until("the room of the closed file", || used().ends_with(" 3\n"));
     go_on(&lab, "made");
     pass_at(&lab, "end", "node2");
     assert_eq!(job.end().ok(), format!("{} 0\n", 3 << 20));

@@ -3,7 +3,7 @@
 
 use std::io::{BufRead, BufReader, Write};
 use std::process::{Child, ChildStdout, Stdio};
-use systest::lab::{Lab, wait_for};
+use systest::lab::{Lab, wait_until};
 
 /// Prints the value of each line of its input. `look` gives all that stat(2) tells but the time of the last access.
 const LOOKER: &str = include_str!("../../../programs/files/lookers/looker.py");
@@ -43,9 +43,7 @@ impl Looker {
     /// Waits until the looker needs nobody for the attributes of a file.
     fn await_stat_cache(&mut self, path: &str) {
         let question = format!("is_quick('{path}') and has_board()");
-        wait_for(&format!("answers from the stat cache about {path}"), || {
-            (self.ask(&question) == "True").then_some(())
-        });
+        wait_until(&format!("answers from the stat cache about {path}"), || self.ask(&question) == "True");
     }
 }
 
@@ -76,9 +74,7 @@ fn the_stat_cache_tells_what_home_would_and_each_change_at_once() {
     for _ in 0..3 {
         assert_eq!(away.ask("walk()"), home.ask("walk()"));
     }
-    wait_for("answers to syscall(3)", || {
-        (away.ask("is_quick('rest/0/7', by_number)") == "True").then_some(())
-    });
+    wait_until("answers to syscall(3)", || away.ask("is_quick('rest/0/7', by_number)") == "True");
     assert_eq!(away.ask("by_number('rest/0/7')"), home.ask("by_number('rest/0/7')"));
     lab.sh("node1", "cd /srv && ln w7/d/f w7/other && mkdir w8/bound && mount --bind w8/d w8/bound").ok();
     let changes = [
@@ -103,7 +99,7 @@ fn the_stat_cache_tells_what_home_would_and_each_change_at_once() {
         assert_ne!(now, before, "{change}");
         // Home hears of a mount from a thread of its own.
         if change.starts_with("mount") {
-            wait_for("the mount", || (away.ask(&question) == now).then_some(()));
+            wait_until("the mount", || away.ask(&question) == now);
         }
         assert_eq!(away.ask(&question), now, "{change}");
     }
@@ -143,7 +139,7 @@ fn a_guest_leaves_the_stat_cache_behind_and_gets_the_next_one() {
     for to in ["node2", "node3", "home", "node3"].into_iter().cycle().take(12) {
         lab.migrate("looker", to);
         if to != "home" {
-            wait_for("the stat cache", || (away.ask("has_board()") == "True").then_some(()));
+            wait_until("the stat cache", || away.ask("has_board()") == "True");
         }
     }
     assert_eq!(away.ask("wrong"), "[]");
@@ -196,7 +192,7 @@ fn a_mapping_for_reading_follows_its_file() {
             |text: &str| away.ask("b' '.join(map[:3] for map in maps).decode()") == format!("{text} {text}");
         assert!(has(old));
         lab.sh("node1", &format!("cd /srv && printf {new} 1<>w0/d/f && printf {new} 1<>w1/d/f")).ok();
-        wait_for("the new bytes", || has(new).then_some(()));
+        wait_until("the new bytes", || has(new));
     }
 }
 
@@ -209,7 +205,7 @@ fn a_mapping_for_reading_reaches_what_another_program_appends() {
     away.ask("(at := call(None, 8192, mmap.PROT_READ, mmap.MAP_SHARED, os.open('w0/d/f', os.O_RDONLY), 0))");
     assert_eq!(away.ask("ctypes.string_at(at, 3)"), "b'old'");
     lab.sh("node1", "cd /srv && printf far | dd of=w0/d/f bs=4096 seek=1 && printf new 1<>w0/d/f").ok();
-    wait_for("the new bytes", || (away.ask("ctypes.string_at(at, 3)") == "b'new'").then_some(()));
+    wait_until("the new bytes", || away.ask("ctypes.string_at(at, 3)") == "b'new'");
     assert_eq!(away.ask("ctypes.string_at(at + 4096, 3)"), "b'far'");
 }
 
@@ -223,7 +219,7 @@ fn a_checkpoint_has_no_stat_cache() {
         lab.sh("node1", "mosctl checkpoint job:looker").ok();
     }
     lab.verb("kill", &["node2"]).ok();
-    wait_for("the restart", || lab.sh("node1", "mosctl history").ok().contains("restarted").then_some(()));
+    lab.await_restart();
     lab.sh("node1", "echo more >>/srv/w0/d/f").ok();
     let question = "has_board(), look('w0/d/f'), walk()";
     assert_eq!(away.ask(question), home.ask(question));

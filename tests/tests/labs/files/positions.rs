@@ -1,7 +1,7 @@
 //! Tests files whose position a job shares with processes at home, or with its other processes elsewhere.
 
 use crate::steps::{await_step, start};
-use systest::lab::{Lab, wait_for};
+use systest::lab::{Lab, wait_until};
 
 #[test]
 fn seeks_copies_and_named_offsets_act_as_at_home() {
@@ -21,7 +21,7 @@ fn writers_of_one_log_lose_no_line_through_their_moves() {
     lab.put("jobs/w.pl", WRITER);
     let writers = "perl w.pl home & mosrun -J one perl w.pl one & mosrun -J two sh -c 'perl w.pl a & perl w.pl b; wait'";
     let running = lab.start("node1", &format!("cd /srv/jobs && {{ {writers}; wait; }} 2>&1 >log"));
-    wait_for("the writers", || (lab.processes("node1").len() == 4).then_some(()));
+    wait_until("the writers", || lab.processes("node1").len() == 4);
     for to in ["node2", "home", "node2", "node3", "home", "--stop node3", "--stop home"] {
         lab.sh("node1", &format!("migrate job:one {to} && migrate job:two {to}")).ok();
     }
@@ -44,7 +44,7 @@ fn run_apart(program: &str) {
     let lab = Lab::still(3, &[]);
     let running = start(&lab, program);
     (0..3).for_each(|worker| await_step(&lab, &format!("apart{worker}")));
-    wait_for("the workers", || (lab.processes("node1").len() == 4).then_some(()));
+    wait_until("the workers", || lab.processes("node1").len() == 4);
     lab.sh("node1", "cd /srv/jobs && migrate $(cat pid1) node2 && migrate $(cat pid2) node3 && touch apart0.on apart1.on apart2.on").ok();
     running.end().ok();
 }
@@ -64,9 +64,7 @@ fn each_way_to_read_sees_each_way_to_write() {
         .ok();
     let script = "cd /srv; ./rereads home & exec 3<>file; mosrun -J away ./rereads; wait";
     let running =
-        lab.start("node1", &format!("setpriv --reuid 1234 --regid 1234 --clear-groups sh -c '{script}'"));
-    lab.await_job("node1", "away");
-    lab.migrate("away", "node2");
+        lab.start_away("away", &format!("setpriv --reuid 1234 --regid 1234 --clear-groups sh -c '{script}'"));
     lab.sh("node1", "touch /srv/moved").ok();
     assert_eq!(running.end().ok(), "done\n");
     assert!(!lab.sh("node1", "mosctl history").ok().contains("node2 -> node1"));

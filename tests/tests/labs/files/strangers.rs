@@ -15,8 +15,7 @@ pub fn run(program: &str, nodes: &[&str]) {
 pub fn run_in(lab: &Lab, program: &str, nodes: &[&str]) {
     lab.put("jobs/job.py", format!("{WAIT}{READER}{program}"));
     let job = "cd /srv/jobs; mkfifo back; { mosrun -J away /usr/bin/python3 job.py <back; echo $? >&2; } | sh >back";
-    let running = lab.start("node1", job);
-    lab.await_job("node1", "away");
+    let running = lab.start_job("away", job);
     tour(lab, nodes);
     assert_eq!(running.end().stderr, "0\n");
 }

@@ -1,7 +1,7 @@
 //! Tests jobs on disks whose numbers mislead. The subvolumes of btrfs have the same inode numbers, and `/proc` gives them all one device.
 
 use crate::files::strangers::run_in;
-use crate::steps::{WAIT, await_step, go_on, save_and_restore, start, tour};
+use crate::steps::{WAIT, as_user, await_step, go_on, save_and_restore, start, tour};
 use systest::lab::Lab;
 use systest::skip;
 
@@ -143,12 +143,7 @@ assert [os.read(file, 2) for file in files] == [b"aa", b"bb"]
     let Some(lab) = with_twins() else { return };
     let user = lab.user();
     lab.sh("node1", &format!("chown {user}:$(id -g {user}) /srv/jobs/[ab]/3")).ok();
-    save_and_restore(
-        &lab,
-        &format!("setpriv --reuid {user} --regid $(id -g {user}) --clear-groups"),
-        MAPS,
-        "true",
-    );
+    save_and_restore(&lab, &as_user(&lab), MAPS, "true");
 }
 
 #[test]

@@ -3,20 +3,12 @@
 
 use crate::steps;
 use std::fs;
-use std::path::PathBuf;
 use std::time::Duration;
-use systest::lab::{Lab, Ran, Running, wait_for};
+use systest::lab::{Lab, Ran, Running, wait_until};
 use systest::skip;
 
 /// Number of moves that each program has to go through.
 const MOVES: usize = 5;
-
-/// A lab without a balancer, and the folder in which the programs work, seen from outside.
-fn lab() -> (Lab, PathBuf) {
-    let lab = Lab::still(3, &[]);
-    let folder = lab.srv("node1", "jobs");
-    (lab, folder)
-}
 
 /// Moves a job round and round until it has moved so often, or has ended. Returns the number of moves, and the words of
 /// a refusal, if there was one.
@@ -52,16 +44,14 @@ fn lines(text: &str) -> Vec<&str> {
 
 #[test]
 fn open_directories_are_as_at_home() {
-    require_labs!();
-    let (lab, folder) = lab();
-    fs::write(folder.join("walker"), include_str!("../../../programs/files/walkers/walker.py"))
-        .expect("written");
+    let lab = still_lab!(3);
+    lab.put("jobs/walker", include_str!("../../../programs/files/walkers/walker.py"));
     lab.sh("node1", "mkdir /srv/said /srv/jobs/w").ok();
     let said = lab.srv("node1", "said");
     // Both runs walk through the same directories, so that these have the same inode numbers.
     let walk = |how: &str| {
         let running = lab.start("node1", &format!("cd /srv/jobs/w && {how} python3 ../walker /srv/said"));
-        wait_for("the walker", || said.join("ready").exists().then_some(()));
+        wait_until("the walker", || said.join("ready").exists());
         running
     };
     let stop = |running: Running| {
@@ -85,15 +75,13 @@ const RESTLESS: &str = include_str!("../../../programs/files/walkers/restless.py
 
 #[test]
 fn a_folder_entered_during_a_move_is_where_the_program_goes_on() {
-    require_labs!();
-    let (lab, folder) = lab();
-    fs::write(folder.join("restless"), RESTLESS).expect("written");
-    let running = lab.start("node1", "cd /srv/jobs && mosrun -J restless python3 restless");
-    lab.await_job("node1", "restless");
+    let lab = still_lab!(3);
+    lab.put("jobs/restless", RESTLESS);
+    let running = lab.start_job("restless", "cd /srv/jobs && mosrun -J restless python3 restless");
     for to in ["node2", "node3", "node2", "node3", "home"].iter().cycle().take(25) {
         lab.migrate("restless", to);
     }
-    fs::write(folder.join("stop"), b"").expect("written");
+    lab.put("jobs/stop", b"");
     assert_eq!(running.end().ok(), "");
 }
 
@@ -122,14 +110,14 @@ enum Does {
 
 /// Runs a command unmoved and moved. Output, errors, status and everything that is left must be the same.
 fn leaves_the_same(program: &str, does: Does, command: &str) {
-    require_labs!();
-    let (lab, folder) = lab();
+    let lab = still_lab!(3);
+    let folder = lab.srv("node1", "jobs");
     if lab.sh("node1", &format!("command -v {program}")).status != 0 {
         return skip(&format!("there is no {program} here"));
     }
-    fs::write(folder.join("tree"), TREE).expect("written");
-    fs::write(folder.join("slowly"), SLOWLY).expect("written");
-    fs::write(folder.join("command"), command).expect("written");
+    lab.put("jobs/tree", TREE);
+    lab.put("jobs/slowly", SLOWLY);
+    lab.put("jobs/command", command);
     let fresh = "cd /srv/jobs && rm -rf w x && python3 tree";
     lab.sh("node1", fresh).ok();
     let run = |how: &str| {
@@ -199,10 +187,10 @@ git gc -q && git fsck --full && git checkout -q other && git ls-files -s && git 
 
 #[test]
 fn a_log_is_followed_through_its_rotation() {
-    require_labs!();
-    let (lab, folder) = lab();
+    let lab = still_lab!(3);
+    let folder = lab.srv("node1", "jobs");
     let follow = |how: &str, move_to: &dyn Fn(&str)| {
-        fs::write(folder.join("log"), "begin\n").expect("written");
+        lab.put("jobs/log", "begin\n");
         // tail must not use inotify(7), which is refused by name.
         let tail = "tail ---disable-inotify -s 0.1 -n +1 -F log";
         let running = lab.start(
@@ -211,7 +199,7 @@ fn a_log_is_followed_through_its_rotation() {
         );
         let says = |line: &str| {
             let is_there = || fs::read_to_string(folder.join("out")).is_ok_and(|out| out.contains(line));
-            wait_for(line, || is_there().then_some(()));
+            wait_until(line, is_there);
         };
         says("begin");
         if !how.is_empty() {
@@ -238,20 +226,20 @@ const IN_A_FOLDER: &str = include_str!("../../../programs/files/walkers/in_a_fol
 
 #[test]
 fn a_folder_may_let_in_its_user_alone() {
-    require_labs!();
-    let (lab, folder) = lab();
+    let lab = still_lab!(3);
+    let folder = lab.srv("node1", "jobs");
     if lab.sh("node1", "command -v bindfs").status != 0 {
         return skip("there is no bindfs here");
     }
     let user = lab.user();
     let there = folder.join("there");
-    fs::write(folder.join("script"), IN_A_FOLDER).expect("written");
+    lab.put("jobs/script", IN_A_FOLDER);
     // The mount is like one that fusermount(1) makes for a user: it has the user's real ids, and lets no other user in.
     let mount = "import os, sys
 uid, gid = int(sys.argv[1]), int(sys.argv[2])
 os.setresgid(gid, 0, 0); os.setresuid(uid, 0, 0)
 os.execvp('bindfs', ['bindfs', '-f', '--no-allow-other', '--force-user=%d' % uid, '/srv/jobs/there', '/srv/jobs/closed'])";
-    fs::write(folder.join("mount"), mount).expect("written");
+    lab.put("jobs/mount", mount);
     lab.sh("node1", &format!("cd /srv/jobs && mkdir there closed && seq 1000 2000 >there/lines && cp $(command -v python3) there/tool && chown -R {user} there")).ok();
     let _served =
         lab.start("node1", &format!("cd /srv/jobs && exec python3 mount $(id -u {user}) $(id -g {user})"));
@@ -262,7 +250,7 @@ os.execvp('bindfs', ['bindfs', '-f', '--no-allow-other', '--force-user=%d' % uid
     };
     let run = |how: &str, mut between: Box<dyn FnMut(&str)>| {
         let running = lab.start("node1", &job(how));
-        wait_for("the script", || there.join("ready").exists().then_some(()));
+        wait_until("the script", || there.join("ready").exists());
         if !how.is_empty() {
             lab.await_job("node1", "closed");
         }
@@ -271,7 +259,7 @@ os.execvp('bindfs', ['bindfs', '-f', '--no-allow-other', '--force-user=%d' % uid
             fs::write(there.join(format!("turn{turn}")), b"").expect("written");
             let done =
                 || fs::read_to_string(there.join("log")).is_ok_and(|log| log.lines().count() == turn + 1);
-            wait_for("its turn", || done().then_some(()));
+            wait_until("its turn", done);
         }
         let said = running.end().ok();
         // The names are removed as the user, because that user's mount remembers them.
@@ -286,13 +274,13 @@ os.execvp('bindfs', ['bindfs', '-f', '--no-allow-other', '--force-user=%d' % uid
 
 #[test]
 fn working_directories_are_what_they_are_and_not_their_names() {
-    require_labs!();
-    let (lab, folder) = lab();
+    let lab = still_lab!(3);
+    let folder = lab.srv("node1", "jobs");
     let user = lab.user();
     // The working directory is closed above, removed, renamed with another one in its place, and named like a removed
     // one.
     let script = include_str!("../../../programs/files/walkers/working_directories.py");
-    fs::write(folder.join("script"), script).expect("written");
+    lab.put("jobs/script", script);
     let run = |how: &str, moves: [&str; 6]| {
         let fresh = format!(
             "cd /srv/jobs && rm -rf closed at* turn* && mkdir -p closed/in/a && chown -R {user} closed/in && chmod 700 closed \
@@ -303,7 +291,7 @@ fn working_directories_are_what_they_are_and_not_their_names() {
             lab.await_job("node1", "inside");
         }
         for (turn, to) in moves.iter().enumerate() {
-            wait_for("the script", || folder.join(format!("at{turn}")).exists().then_some(()));
+            wait_until("the script", || folder.join(format!("at{turn}")).exists());
             let inside = folder.join("closed/in");
             match turn {
                 1 => fs::rename(inside.join("a"), inside.join("b")).expect("renamed"),
@@ -330,12 +318,10 @@ fn files_that_come_ahead_leave_descriptors_for_those_that_are_opened() {
     lab.sh("node1", "mosctl policy set balance=off && prlimit --nofile=1024:1024 --pid $(pgrep -ox migd)")
         .ok();
     lab.sh("node1", &format!("mkdir /srv/tree && cd /srv/tree && {TREE}")).ok();
-    let running = lab.start(
-        "node1",
+    let running = lab.start_away(
+        "few",
         "cd /srv && mosrun -J few sh -c 'until [ -e go ]; do sleep 0.1; done; grep -r . tree | wc -l'",
     );
-    lab.await_job("node1", "few");
-    lab.migrate("few", "node2");
     lab.sh("node1", "touch /srv/go").ok();
     assert_eq!(running.end().ok(), "3000\n");
 }
@@ -352,7 +338,7 @@ fn dense_questions_leave_no_old_free_room_and_no_idle_reader() {
     let running = steps::start(&lab, PROGRAM);
     steps::tour(&lab, &["node2"]);
     steps::expect_at(&lab, "1", "node2");
-    wait_for("no idle reader", || (!lab.sh("node2", "ps -eLo cls").ok().contains("IDL")).then_some(()));
+    wait_until("no idle reader", || !lab.sh("node2", "ps -eLo cls").ok().contains("IDL"));
     steps::go_on(&lab, "1");
     running.end().ok();
     stranger.end().ok();

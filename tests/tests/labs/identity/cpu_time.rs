@@ -1,6 +1,6 @@
 //! Tests that the CPU time of a job goes on after moves: `times`, `getrusage`, a shell's `time`, `ulimit -t`.
 
-use crate::steps::{WAIT, expect_at, go_on, start, tour};
+use crate::steps::{WAIT, move_at, start, tour};
 use systest::lab::wait_for;
 
 /// Computes for 0.2 s of CPU time before each of five steps. Its own times must never go back.
@@ -12,15 +12,14 @@ fn a_shells_time_and_the_daemon_have_the_time_of_all_nodes() {
     lab.put("jobs/job.py", format!("{WAIT}{COMPUTES}"));
     // The first program's time is the shell's when `time` begins, and must not be missing at its end.
     let script = "TIMEFORMAT=\"%U %S\"; python3 -c \"import time\nwhile time.process_time() < 0.3: pass\"; time python3 job.py";
-    let running = lab.start("node1", &format!("cd /srv/jobs && mosrun -J away bash -c '{script}' 2>&1"));
-    lab.await_job("node1", "away");
+    let running = lab.start_job("away", &format!("cd /srv/jobs && mosrun -J away bash -c '{script}' 2>&1"));
     tour(&lab, &["node2", "node3", "node1", "node2", "node3"]);
     let said = running.end().ok();
     let numbers: Vec<f64> = said.split_whitespace().map(|word| word.parse().expect(&said)).collect();
     let [own, user, system] = numbers[..] else { panic!("{said}") };
     assert!(own >= 1.2 && (user + system - own).abs() < 0.3, "{said}");
     let whole_ms: f64 = wait_for("the daemon's count", || {
-        let log = lab.verb("logs", &["node1"]).stdout;
+        let log = lab.log("node1");
         log.split("a job has ended").nth(1)?.split("cpu_ms=").nth(1)?.split(' ').next()?.parse().ok()
     });
     assert!((whole_ms / 1000.0 - own - 0.3).abs() < 0.4, "{whole_ms} ms for {said}");
@@ -43,9 +42,7 @@ fn ulimit_counts_the_time_of_all_nodes_away_and_at_home() {
     let lab = still_lab!(3);
     let running = start(&lab, LIMITED);
     tour(&lab, &["node2"]);
-    expect_at(&lab, "warned", "node2");
-    lab.migrate("away", "home");
-    go_on(&lab, "warned");
+    move_at(&lab, "warned", "node2", "home");
     let ran = running.end();
     assert_eq!((ran.status, ran.stdout.as_str()), (137, "(1, 2)\n"));
 }

@@ -2,19 +2,17 @@
 
 use crate::steps;
 use std::fs;
-use systest::lab::{Lab, Running, wait_for};
+use systest::lab::{Lab, Running, wait_for, wait_until};
 
 /// Looks at files in many ways until `/srv/end` is there, and prints each difference.
 const STATS: &str = include_str!("../../../programs/identity/guest_view/stats.py");
 
 fn start(lab: &Lab, job: &str, script: &str) -> Running {
     lab.put(&format!("{job}.py"), script);
-    let running = lab.start(
-        "node1",
+    lab.start_job(
+        job,
         &format!("mkfifo /srv/{job}.in; mosrun -J {job} python3 /srv/{job}.py <>/srv/{job}.in"),
-    );
-    lab.await_job("node1", job);
-    running
+    )
 }
 
 /// Waits until the job has made further rounds of its checks.
@@ -105,8 +103,7 @@ fn who_it_is_cannot_be_interrupted() {
     lab.put("who.py", IDENTITY);
     // The job's parent is a shell, its process group is another process', and its session is that of the first shell.
     let script = "setsid sh -c 'sleep 0.1 | mosrun -J who python3 /srv/who.py; true'";
-    let running = lab.start("node1", script);
-    lab.await_job("node1", "who");
+    let running = lab.start_job("who", script);
     to_and_fro(&lab, "who");
     lab.migrate("who", "node2");
     await_rounds(&lab);
@@ -139,7 +136,7 @@ while not os.path.exists("/srv/end"):
     assert_eq!(seen(), format!("{} {}", parent.trim(), name.trim()));
     lab.sh("node1", &format!("hostname renamed; kill -9 {}", parent.trim())).ok();
     let status = || lab.sh("node1", &format!("awk '/^PPid/ {{ print $2 }}' /proc/{pid}/status")).stdout;
-    wait_for("the new parent and name", || (seen() == format!("{} renamed", status().trim())).then_some(()));
+    wait_until("the new parent and name", || seen() == format!("{} renamed", status().trim()));
     lab.put("end", b"");
     drop(running);
 }
@@ -173,7 +170,7 @@ fn open_files_have_their_names_and_devices_can_be_made() {
     );
     let at = |name: String| lab.srv("node1", &format!("asks/{name}"));
     for (turn, place) in ["node2", "node3", "node2"].iter().enumerate() {
-        wait_for("the program", || at(format!("ready{turn}")).exists().then_some(()));
+        wait_until("the program", || at(format!("ready{turn}")).exists());
         lab.await_job("node1", "asks");
         lab.migrate("asks", place);
         fs::write(at(format!("go{turn}")), b"").expect("written");

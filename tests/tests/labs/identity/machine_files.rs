@@ -1,8 +1,8 @@
 //! Tests what guests find in `/proc` and `/dev`, and of the network's devices: the answers of home, whichever program
 //! asks.
 
-use crate::steps::{expect_at, go_on, pass_at, start, tour};
-use systest::lab::{Lab, wait_for};
+use crate::steps::{expect_at, go_on, move_at, pass_at, start, tour, toured};
+use systest::lab::{Lab, wait_until};
 use systest::skip;
 
 /// Questions of a script, each with the node on which it is answered. `$OTHER` is a process outside of the job.
@@ -32,11 +32,6 @@ const QUESTIONS: [(&str, &str); 23] = [
     ("/usr/bin/python3 -c 'import socket; print(socket.if_nametoindex(\"eth0\"))'", "node2"),
 ];
 
-fn outsider(lab: &Lab) -> String {
-    wait_for("the outsider", || Some(lab.sh("node1", "pgrep -xf 'sleep 4321'")).filter(|ran| ran.status == 0))
-        .stdout
-}
-
 #[test]
 fn a_script_gets_the_answers_of_home() {
     let lab = still_lab!(3);
@@ -47,7 +42,8 @@ fn a_script_gets_the_answers_of_home() {
         .enumerate()
         .map(|(step, (question, _))| format!("step {step}; {question}\n"))
         .collect();
-    let script = format!("cd /srv/jobs; OTHER={}{steps}step {}", outsider(&lab), QUESTIONS.len());
+    let other = lab.until("node1", "pgrep -xf 'sleep 4321'");
+    let script = format!("cd /srv/jobs; OTHER={other}{steps}step {}", QUESTIONS.len());
     lab.put("asks", script);
     let wanted = lab.sh("node1", "step() { :; }; . /srv/asks").ok();
     // The children of dash hold their parent up, and those of bash do not.
@@ -66,10 +62,8 @@ fn a_script_gets_the_answers_of_home() {
         assert_eq!(job.end().ok(), wanted, "{shell}");
         lab.sh("node1", "rm /srv/jobs/*").ok();
     }
-    wait_for("the sandboxes to end", || {
-        (lab.sh("node2", "pgrep -f '[s]hepherd host'").status == 1).then_some(())
-    });
-    let log = lab.verb("logs", &["node2"]).stdout;
+    wait_until("the sandboxes to end", || lab.sh("node2", "pgrep -f '[s]hepherd host'").status == 1);
+    let log = lab.log("node2");
     assert!(!log.contains("ERROR"), "{log}");
 }
 
@@ -108,14 +102,8 @@ fn files_of_proc_that_runtimes_keep_open_go_along() {
         return skip("this kernel lets no program write its code through /proc");
     }
     let lab = Lab::still(3, &[]);
-    let job = start(&lab, RUNTIME);
-    let ways = ["node1", "node2", "node1", "node2", "node3", "node1"];
-    for (step, way) in ways.windows(2).enumerate() {
-        expect_at(&lab, &step.to_string(), way[0]);
-        lab.sh("node1", &format!("migrate --post-copy job:away {}", way[1])).ok();
-        go_on(&lab, &step.to_string());
-    }
-    job.end().ok();
+    let ways = ["node2", "node1", "node2", "node3", "node1"].map(|to| format!("{to} --post-copy"));
+    toured(&lab, RUNTIME, &ways.each_ref().map(String::as_str));
 }
 
 /// Signals interrupt each wait at the gate, and other processes are killed on their way through it.
@@ -126,9 +114,7 @@ fn signals_do_not_disturb_the_way_to_proc() {
     let lab = still_lab!(3);
     let job = start(&lab, DISTURBED);
     for step in ["0", "1", "2", "3"] {
-        expect_at(&lab, step, "node1");
-        lab.migrate("away", "node2");
-        go_on(&lab, step);
+        move_at(&lab, step, "node1", "node2");
     }
     assert_eq!(job.end().ok(), "0 1 \n".repeat(4));
 }

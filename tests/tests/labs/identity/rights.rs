@@ -1,7 +1,7 @@
 //! Tests that a process has its own rights and no others: away, and when it has come home.
 
 use std::fs;
-use systest::lab::{Lab, wait_for};
+use systest::lab::Lab;
 
 const USER: &str = "setpriv --reuid 1234 --regid 1234 --groups 77";
 /// Shell functions by which a job and its test take turns.
@@ -101,7 +101,7 @@ fn a_users_process_that_starts_again_from_a_checkpoint_stays_that_users() {
     lab.migrate("j", "node2");
     bash(&lab, "mosctl checkpoint job:j; touch go; while pgrep -x p; do sleep 0.1; done; rm go");
     lab.sh("node2", "pkill -9 -f '[s]hepherd host'");
-    wait_for("the new start", || lab.job("node1", "j").filter(|job| job["node"] == "node1"));
+    lab.await_place("j", "node1");
     assert_eq!(bash(&lab, &format!("{SHOW}; touch go end")), before);
     running.end().ok();
 }

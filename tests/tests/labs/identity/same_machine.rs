@@ -4,7 +4,7 @@
 use crate::steps::{await_step, expect_at, go_on, pass_at, tour};
 use std::collections::BTreeSet;
 use std::fs;
-use systest::lab::{Lab, Running, wait_for};
+use systest::lab::{Lab, Running, wait_for, wait_until};
 use systest::memory::Limit;
 use systest::skip;
 
@@ -63,7 +63,7 @@ fn another_person_with_the_same_number_does_not_reach_a_guest() {
     let seen = lab.sh("node3", &format!("{AS_4321} sh -c \"{}\"", look.replace('$', "\\$"))).stdout;
     assert_eq!(seen.matches("Permission denied").count(), 2, "{seen}");
     add_account(&lab, "node3", "eve");
-    wait_for("the way home", || lab.job("node1", "away").filter(|job| job["node"] == "node1"));
+    lab.await_place("away", "node1");
     go_on(&lab, "1");
     job.end().ok();
 }
@@ -133,11 +133,10 @@ fn children_of_different_jobs_and_of_home_have_different_pids() {
         lab.sh("node1", "echo 32768 >/proc/sys/kernel/pid_max").ok();
     }
     let start = |node| {
-        let job = lab.start(
-            "node1",
+        let job = lab.start_job(
+            node,
             &format!("cd /srv/jobs; mosrun -J {node} /usr/bin/python3 ../machine.py new_pids >{node}"),
         );
-        lab.await_job("node1", node);
         await_step(&lab, "0");
         lab.migrate(node, node);
         job
@@ -158,9 +157,7 @@ fn children_of_different_jobs_and_of_home_have_different_pids() {
     let counter =
         || lab.sh("node1", "cat /proc/sys/kernel/ns_last_pid").ok().trim().parse::<i32>().expect("a PID");
     let mut looks = 0..50;
-    wait_for("the jump", || {
-        (looks.next().is_none() || !(last - 500..=last).contains(&counter())).then_some(())
-    });
+    wait_until("the jump", || looks.next().is_none() || !(last - 500..=last).contains(&counter()));
     assert!(!looks.is_empty(), "home has counted on towards the block");
     go_on(&lab, "1");
     jobs.into_iter().for_each(|job| _ = job.end().ok());
@@ -184,8 +181,7 @@ fn a_guest_has_the_release_and_the_cpu_numbers_of_home() {
 fn a_job_with_a_limit_of_its_own_stays_and_why_says_so() {
     require_labs!();
     let lab = lab();
-    let job = lab.start("node1", "exec mosrun -J away -c sh -c 'while :; do :; done'");
-    lab.await_job("node1", "away");
+    let job = lab.start_job("away", "exec mosrun -J away -c sh -c 'while :; do :; done'");
     let Some(limit) = Limit::of(job.pid().into(), 64 << 20) else {
         return skip("needs control groups");
     };
@@ -200,8 +196,7 @@ fn a_host_that_follows_other_links_than_home_gets_no_job() {
     let lab = lab();
     let setting = "/proc/sys/fs/protected_symlinks";
     cover(&lab, "node2", setting, &format!("tr 01 10 <{setting}"));
-    let _job = lab.start("node1", "exec mosrun -J away sleep 600");
-    lab.await_job("node1", "away");
+    let _job = lab.start_job("away", "exec mosrun -J away sleep 600");
     expect_refusal(&lab, "node2", "fs.protected_symlinks is");
     lab.migrate("away", "node3");
 }
@@ -292,10 +287,9 @@ fn a_reset_within_a_large_send_is_told_by_the_next_call() {
 fn a_job_that_goes_from_host_to_host_keeps_few_numbers() {
     require_labs!();
     let lab = lab();
-    let _job = lab.start("node1", "exec mosrun -J away sleep 600");
-    lab.await_job("node1", "away");
+    let _job = lab.start_job("away", "exec mosrun -J away sleep 600");
     ["node2", "node3", "node2", "node3"].into_iter().for_each(|node| _ = lab.migrate("away", node));
     let blocks =
         "grep -c OFDLCK $(find /proc/[0-9]*/fd -lname '*/reserved-pids' | sed s/fd/fdinfo/) | grep -c :1$";
-    wait_for("a single block", || (lab.sh("node1", blocks).stdout == "1\n").then_some(()));
+    wait_until("a single block", || lab.sh("node1", blocks).stdout == "1\n");
 }

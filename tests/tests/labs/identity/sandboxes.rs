@@ -21,7 +21,7 @@ fn a_sandbox_holds_wherever_the_job_is() {
     let mut next = |at: &str, to: &str| {
         step += 1;
         wait_for("a step", || (fs::read(lab.srv("node1", "jobs/steps")).ok()?.len() == step).then_some(()));
-        wait_for(at, || (lab.job("node1", "away")?["node"] == at).then_some(()));
+        lab.await_place("away", at);
         lab.sh("node1", &format!("migrate job:away {to}")).ok();
         go_on(&lab, &step.to_string());
     };

@@ -1,6 +1,6 @@
 //! Tests guests that choose CPUs and priorities for their threads, as OpenMP, .NET and Bun do.
 
-use crate::steps::{expect_at, go_on, start, toured};
+use crate::steps::{move_at, start, toured};
 use systest::lab::Lab;
 use systest::skip;
 
@@ -15,15 +15,7 @@ fn threads_get_their_cpus_and_priorities_away_and_bring_them_home() {
     let lab = Lab::still(3, &[]);
     let running = start(&lab, CHOOSES);
     for (step, (at, to)) in [(1, 2), (2, 3), (3, 1), (1, 2), (1, 2), (1, 3)].into_iter().enumerate() {
-        let step = step.to_string();
-        crate::steps::await_step(&lab, &step);
-        // The daemon hears of a retreat a moment after the job runs.
-        systest::lab::wait_for("the move's end", || {
-            (lab.job("node1", "away")?["state"] != "moving").then_some(())
-        });
-        expect_at(&lab, &step, &format!("node{at}"));
-        lab.migrate("away", &format!("node{to}"));
-        go_on(&lab, &step);
+        move_at(&lab, &step.to_string(), &format!("node{at}"), &format!("node{to}"));
     }
     running.end().ok();
 }

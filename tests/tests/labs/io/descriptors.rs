@@ -1,7 +1,7 @@
 //! Compares random sets of descriptors, which change at random, in a job that moves and in a twin that stays. After
 //! each move, both must see the same.
 
-use systest::lab::wait_for;
+use systest::lab::wait_until;
 
 /// A program whose descriptors follow from a seed. While it waits for the next step, it closes, copies, opens and moves
 /// its descriptors all the time, and puts them back, so that each move finds it in the middle of that.
@@ -9,10 +9,7 @@ const OPENS_AND_CLOSES: &str = include_str!("../../../programs/io/descriptors/op
 
 #[test]
 fn descriptors_are_what_they_would_be_without_a_move() {
-    let seed = std::env::var("DESCRIPTORS_SEED")
-        .ok()
-        .and_then(|text| text.parse().ok())
-        .unwrap_or_else(rand::random::<u32>);
+    let seed: u32 = systest::setting("DESCRIPTORS_SEED", rand::random());
     println!("DESCRIPTORS_SEED={seed}");
     let lab = still_lab!(2);
     lab.put("job.py", OPENS_AND_CLOSES);
@@ -28,11 +25,11 @@ fn descriptors_are_what_they_would_be_without_a_move() {
         |name: &str| std::fs::read_to_string(lab.srv("node1", &format!("{name}.said"))).unwrap_or_default();
     for (step, to) in moves.iter().enumerate() {
         let words = format!("step {step}\n");
-        wait_for(&words, || ["moved", "twin"].iter().all(|name| said(name).contains(&words)).then_some(()));
+        wait_until(&words, || ["moved", "twin"].iter().all(|name| said(name).contains(&words)));
         lab.migrate("moved", to);
         lab.put(&format!("step{step}"), "");
         let seen = format!("seen {step}\n");
-        wait_for(&seen, || ["moved", "twin"].iter().all(|name| said(name).contains(&seen)).then_some(()));
+        wait_until(&seen, || ["moved", "twin"].iter().all(|name| said(name).contains(&seen)));
         let look = |name: &str| {
             std::fs::read_to_string(lab.srv("node1", &format!("{name}.{step}"))).expect("what it has seen")
         };

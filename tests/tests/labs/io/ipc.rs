@@ -1,7 +1,7 @@
 //! Tests semaphores and message queues of System V in jobs that are away, and signals to calls that wait for home.
 
 use crate::steps::{expect_at, go_on, pass_at, start, tour, toured};
-use systest::lab::{Lab, Running, wait_for};
+use systest::lab::{Lab, Running};
 use systest::skip;
 
 const CALLS: &str = include_str!("../../../programs/io/ipc/calls.py");
@@ -99,7 +99,7 @@ fn a_guest_hears_programs_at_home_and_joins_their_queue_at_a_semaphore() {
     expect_at(&lab, "received", "node2");
     let rival = lab.start("node1", &perl("semop($set, pack q(s3), 0, -1, 0)"));
     go_on(&lab, "received");
-    wait_for("the way home", || (lab.job("node1", "away")?["node"] == "node1").then_some(()));
+    lab.await_place("away", "node1");
     lab.sh("node1", &perl("semop($set, pack q(s3), 0, 2, 0)")).ok();
     rival.end().ok();
     assert_eq!(running.end().ok(), "b'hello'\n0 0 0\n");
@@ -116,7 +116,7 @@ fn a_job_that_does_little_but_use_a_semaphore_goes_home() {
     let lab = still_lab!(3);
     let running = start_with_calls(&lab, BUSY);
     tour(&lab, &["node2"]);
-    wait_for("the way home", || lab.verb("logs", &["node1"]).stdout.contains("many calls").then_some(()));
+    lab.await_log("many calls");
     go_on(&lab, "busy");
     running.end().ok();
 }

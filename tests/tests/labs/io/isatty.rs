@@ -8,8 +8,7 @@ fn run_in_terminal(program: &str, nodes: &[&str]) {
     let lab = Lab::still(3, &[]);
     lab.put("jobs/job.py", format!("{WAIT}{program}"));
     let job = "stty rows 31 cols 97; true | mosrun -J away /usr/bin/python3 job.py 3<&0 </dev/tty";
-    let running = lab.start("node1", &format!("cd /srv/jobs; script -qec '{job}' /dev/null </dev/null"));
-    lab.await_job("node1", "away");
+    let running = lab.start_job("away", &format!("cd /srv/jobs; script -qec '{job}' /dev/null </dev/null"));
     tour(&lab, nodes);
     running.end().ok();
 }

@@ -1,7 +1,7 @@
 //! Tests leases (`F_SETLEASE`) of jobs that are away.
 
 use crate::steps::{expect_at, go_on, start, tour};
-use systest::lab::{Lab, wait_for};
+use systest::lab::{Lab, wait_until};
 
 const CALLS: &str = r#"
 import fcntl, signal
@@ -50,7 +50,7 @@ fn a_lease_ends_with_its_file_and_a_write_lease_needs_home() {
     tour(&lab, &["node2"]);
     for (step, node, leases) in [("taken", "node2", 1), ("closed", "node2", 0), ("write", "node1", 1)] {
         expect_at(&lab, step, node);
-        wait_for(step, || (leases_at_home(&lab) == leases).then_some(()));
+        wait_until(step, || leases_at_home(&lab) == leases);
         if node == "node1" {
             let refused = lab.sh("node1", "migrate job:away node2").stderr;
             assert!(refused.contains("cannot be held for it at home"), "{refused}");

@@ -1,7 +1,6 @@
 //! Tests that no word of a process overtakes what the process has done before, whichever nodes it and its hearer are on.
 
 use crate::steps::{await_step, children, go_on, start, tour, toured};
-use systest::lab::wait_for;
 use systest::setting;
 
 #[test]
@@ -47,9 +46,7 @@ fn a_killed_guest_keeps_its_locks_until_it_writes_no_more() {
     lab.await_file("jobs/away");
     lab.verb("partition", &["node2"]).ok();
     lab.put("jobs/cut", "");
-    wait_for("home to give up waiting", || {
-        lab.verb("logs", &["node1"]).stdout.contains("a killed guest has not ended").then_some(())
-    });
+    lab.await_log("a killed guest has not ended");
     lab.verb("heal", &[]).ok();
     job.end().ok();
 }

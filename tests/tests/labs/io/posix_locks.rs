@@ -1,7 +1,7 @@
 //! Tests that the POSIX locks of a job that is away end just when they would at home.
 
 use crate::steps::{await_step, expect_at, go_on, pass_at, start, tour};
-use systest::lab::{Lab, wait_for};
+use systest::lab::{Lab, wait_until};
 
 /// Each file has the name of what happens to its lock. A child keeps copies of all descriptors.
 const LOCKER: &str = include_str!("../../../programs/io/posix_locks/locker.py");
@@ -20,10 +20,10 @@ for name in sys.argv[1:]:
 fn await_free(lab: &Lab, wanted: &str) {
     let all = "brought closed read copied replaced part passed later last kept again unlocked part:5";
     let free = || lab.sh("node1", &format!("cd /srv/jobs; python3 -c '{FREE}' {all}")).ok();
-    wait_for(wanted, || {
+    wait_until(wanted, || {
         let free = free();
         assert!(free.split_whitespace().all(|name| wanted.contains(name)), "free are: {free}");
-        (free.trim() == wanted).then_some(())
+        free.trim() == wanted
     });
 }
 
@@ -53,7 +53,7 @@ fn a_process_that_hears_of_a_close_gets_the_lock_among_many() {
     let lab = still_lab!(3);
     let running = start(&lab, CLOSER);
     await_step(&lab, "apart");
-    wait_for("the child", || (lab.processes("node1").len() == 2).then_some(()));
+    wait_until("the child", || lab.processes("node1").len() == 2);
     lab.sh("node1", "migrate $(cat /srv/jobs/pid) node2").ok();
     go_on(&lab, "apart");
     assert_eq!(running.end().ok(), "0 0\n");
@@ -101,7 +101,7 @@ fn no_update_is_lost_of_a_database_that_others_visit() {
         }
         go_on(&lab, "end");
         assert_eq!(running.end().ok(), "3\n", "{mode}");
-        wait_for("the job's end", || lab.job("node1", "away").is_none().then_some(()));
+        lab.await_end("away");
     }
 }
 

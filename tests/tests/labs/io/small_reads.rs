@@ -2,16 +2,14 @@
 
 use crate::steps::{WAIT, await_step, go_on, tour};
 use std::fs;
-use systest::lab::{Lab, Running, wait_for};
+use systest::lab::{Lab, Running};
 
 /// Starts a script in which `JOB` is this program, and `NUMBERS` writes lines of eight bytes.
 fn start(lab: &Lab, script: &str, program: &str) -> Running {
     lab.put("jobs/job.py", format!("{WAIT}{program}"));
     let script = script.replace("JOB", "/usr/bin/python3 job.py").replace("NUMBERS", "seq 1000000 1004999");
     fs::write(lab.srv("node1", "script"), format!("cd /srv/jobs; {script}")).expect("written");
-    let running = lab.start("node1", "bash /srv/script");
-    lab.await_job("node1", "away");
-    running
+    lab.start_job("away", "bash /srv/script")
 }
 
 /// Reads pieces of several sizes.
@@ -29,10 +27,7 @@ print(len(got) + left == len(wanted), got + sys.stdin.buffer.read() == wanted)
 fn small_reads_lose_nothing_in_moves() {
     let lab = still_lab!(3);
     let running = start(&lab, "NUMBERS | mosrun -J away JOB", PIECES);
-    tour(&lab, &["node2", "node3", "node2", "node1"]);
-    await_step(&lab, "4");
-    lab.migrate("away", "node2");
-    go_on(&lab, "4");
+    tour(&lab, &["node2", "node3", "node2", "node1", "node2"]);
     assert_eq!(running.end().ok(), "True True\n");
 }
 
@@ -46,7 +41,7 @@ fn a_job_that_starts_again_gets_the_same_bytes() {
     go_on(&lab, "1");
     await_step(&lab, "2");
     lab.sh("node2", "kill -9 $(pgrep -f '[s]hepherd host')").ok();
-    wait_for("its new start", || lab.job("node1", "away").filter(|job| job["node"] == "node1"));
+    lab.await_place("away", "node1");
     ["2", "3", "4"].into_iter().for_each(|step| go_on(&lab, step));
     // A relay feeds the pipe now, and may be behind.
     assert!(running.end().ok().ends_with(" True\n"));

@@ -2,7 +2,7 @@
 
 use std::process::Command;
 use systest::build::program;
-use systest::lab::{Lab, wait_for};
+use systest::lab::{Lab, wait_until};
 use systest::pty::{INTERRUPT, SUSPEND, Terminal};
 
 /// A user who has logged in on node 1.
@@ -68,9 +68,7 @@ fn ctrl_z_stops_and_fg_continues() {
         assert!(matches!(state.trim(), "T" | "t"), "ps at home shows it stopped: {state}");
         terminal.press("fg\r");
         // bash prints the command before it hands the terminal over.
-        wait_for("the foreground", || {
-            lab.sh("node1", &format!("ps -o stat= -p {pid}")).ok().contains('+').then_some(())
-        });
+        wait_until("the foreground", || lab.sh("node1", &format!("ps -o stat= -p {pid}")).ok().contains('+'));
         terminal.press(INTERRUPT);
         terminal.expect("ready> ");
         terminal.press("echo status=$?.\r");

@@ -1,23 +1,15 @@
 //! Large reads and writes that a freeze meets half way. The program must get all of their bytes from one call.
 
-use crate::steps::{WAIT, await_step, children, expect_at, go_on, start, toured};
-use systest::lab::wait_for;
+use crate::steps::{WAIT, await_step, children, go_on, start, toured};
+use systest::lab::wait_until;
 
 const TRANSFERS: &str = include_str!("../../../programs/io/transfers/transfers.py");
 
 #[test]
 fn no_move_shortens_a_transfer() {
     let lab = still_lab!(3);
-    let running = start(&lab, TRANSFERS);
-    let mut at = "node1";
-    let manners = ["", "", "--stop", "--post-copy", "--stop", "--post-copy"];
-    for (step, (to, manner)) in ["node2", "node3", "node1"].into_iter().cycle().zip(manners).enumerate() {
-        expect_at(&lab, &step.to_string(), at);
-        lab.sh("node1", &format!("migrate {manner} job:away {to}")).ok();
-        go_on(&lab, &step.to_string());
-        at = to;
-    }
-    assert_eq!(running.end().ok(), "wrong:\n");
+    let ways = ["node2", "node3", "node1 --stop", "node2 --post-copy", "node3 --stop", "node1 --post-copy"];
+    assert_eq!(toured(&lab, TRANSFERS, &ways), "wrong:\n");
 }
 
 #[test]
@@ -82,7 +74,7 @@ fn writers_that_wait_for_each_other_move_and_get_signals() {
     let writers = children(&lab, 5);
     lab.migrate("away", "node2");
     go_on(&lab, "away");
-    wait_for("writers that wait", || (lab.sh("node2", "pgrep -cr D python3").stdout == "4\n").then_some(()));
+    wait_until("writers that wait", || lab.sh("node2", "pgrep -cr D python3").stdout == "4\n");
     for pid in writers.iter().rev() {
         lab.sh("node1", &format!("kill -USR1 {pid}")).ok();
         await_step(&lab, &format!("told{pid}"));

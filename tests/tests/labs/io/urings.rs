@@ -1,7 +1,7 @@
 //! Tests jobs with the io_urings of event loops.
 
 use crate::steps::{self, await_step, go_on};
-use systest::lab::{Lab, wait_for};
+use systest::lab::Lab;
 use systest::skip;
 
 const RING: &str = include_str!("../../../programs/uring.py");
@@ -18,7 +18,7 @@ fn event_loops_go_along_and_other_requests_go_home() {
     let running = steps::start(&lab, &format!("{RING}{LOOPS}"));
     steps::tour(&lab, &["node2", "node3", "node1", "node2", "node3"]);
     await_step(&lab, "read");
-    wait_for("the way home", || (lab.job("node1", "away")?["node"] == "node1").then_some(()));
+    lab.await_place("away", "node1");
     let refused = lab.sh("node1", "migrate job:away node2").stderr;
     assert!(refused.contains("an io_uring that does more than change an epoll"), "{refused}");
     ["read", "child"].iter().for_each(|step| go_on(&lab, step));

@@ -145,7 +145,7 @@ fn jobs_that_end_between_quick_moves_are_never_taken_for_lost() {
             mosrun --on node2 sh -c \"sleep 0.3; sleep 0.$n\" & job=$!; sleep 0.15
             while kill -0 $job; do migrate $job $via; migrate $job node2; done 2>&1; wait $job || exit
         done; done";
-    let said = lab.sh("node1", script).ok() + &lab.verb("logs", &["node1"]).stdout;
+    let said = lab.sh("node1", script).ok() + &lab.log("node1");
     assert!(
         said.contains("it has ended") && !said.contains("was lost") && !said.contains("has died"),
         "{said}"

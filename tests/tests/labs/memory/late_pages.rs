@@ -1,6 +1,6 @@
 //! Tests that nothing takes the place of pages that come late (post-copy).
 
-use crate::steps::{expect_at, go_on, start, tour};
+use crate::steps::{expect_at, move_at, start, tour};
 
 /// Writes every other page on each node, so that the memory which the last node has retained gets holes.
 const WRITER: &str = r#"
@@ -29,10 +29,7 @@ fn huge_pages_do_not_fill_their_places_with_zeros() {
     let collapser = lab.start("node1", COLLAPSER);
     for step in 0..8 {
         for (half, from, to) in [("a", "node1", "node2"), ("b", "node2", "--post-copy home")] {
-            let step = format!("{step}{half}");
-            expect_at(&lab, &step, from);
-            lab.sh("node1", &format!("migrate job:away {to}")).ok();
-            go_on(&lab, &step);
+            move_at(&lab, &format!("{step}{half}"), from, to);
         }
     }
     assert_eq!(running.end().ok(), "");

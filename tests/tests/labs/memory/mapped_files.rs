@@ -1,6 +1,7 @@
 //! Tests files with a name that a guest maps shared. The bytes must come home, into the very files that were mapped, and
 //! other processes must see them as on one machine.
 
+use crate::steps::await_step;
 use std::fs;
 use std::time::Duration;
 use systest::lab::{Lab, Running, wait_for};
@@ -10,17 +11,9 @@ fn start(lab: &Lab, job: &str, text: &str) -> Running {
     lab.put("jobs/script", text);
     let command = format!("cd /srv/jobs && mosrun -J {job} python3 script; echo $?");
     let running = lab.start("node1", &command);
-    wait_for("the script", || exists(lab, "ready").then_some(()));
+    await_step(lab, "ready");
     lab.await_job("node1", job);
     running
-}
-
-fn exists(lab: &Lab, name: &str) -> bool {
-    lab.srv("node1", "jobs").join(name).exists()
-}
-
-fn say(lab: &Lab, name: &str) {
-    fs::write(lab.srv("node1", "jobs").join(name), b"").expect("written");
 }
 
 fn contents(lab: &Lab, name: &str) -> Vec<u8> {
@@ -38,8 +31,7 @@ fn written_in_turns(as_user: bool) {
     let plain = lab.sh("node1", &job("python3 script 1500")).ok();
     let expected = contents(&lab, "mapped");
     fs::remove_file(lab.srv("node1", "jobs/mapped")).expect("removed");
-    let mut running = lab.start("node1", &job("mosrun -J mapped python3 script 1500"));
-    lab.await_job("node1", "mapped");
+    let mut running = lab.start_job("mapped", &job("mosrun -J mapped python3 script 1500"));
     let mut moves = 0;
     for to in ["node2", "node3", "home", "node3", "home"].iter().cycle() {
         if !running.runs() {
@@ -77,14 +69,14 @@ fn mapped_files_that_are_renamed_removed_and_cut_at_home() {
     let lab = still_lab!(3);
     let running = start(&lab, "names", &format!("{MAPPING}{NAMES}"));
     lab.migrate("names", "node2");
-    say(&lab, "away");
-    wait_for("what it writes away", || exists(&lab, "written").then_some(()));
+    lab.put("jobs/away", b"");
+    await_step(&lab, "written");
     // truncate(1) would open the file, and so bring the job home.
     let change =
         "mv renamed other && echo stranger > renamed && rm removed && perl -e 'truncate q(cut), 4096'";
     lab.sh("node1", &format!("cd /srv/jobs && {change}")).ok();
-    say(&lab, "changed");
-    wait_for("what it writes then", || exists(&lab, "done").then_some(()));
+    lab.put("jobs/changed", b"");
+    await_step(&lab, "done");
     lab.migrate("names", "node3");
     lab.migrate("names", "home");
     let other = contents(&lab, "other");
@@ -92,12 +84,12 @@ fn mapped_files_that_are_renamed_removed_and_cut_at_home() {
     assert_eq!(&other[5000..5003], b"new");
     assert_eq!(contents(&lab, "renamed"), b"stranger\n");
     assert_eq!(contents(&lab, "cut").len(), 4096, "nothing is written behind its end");
-    assert!(!exists(&lab, "removed"));
+    assert!(!lab.srv("node1", "jobs/removed").exists());
     // From the next move on, the removed file goes with the process.
     for to in ["node2", "home"] {
         lab.migrate("names", to);
     }
-    say(&lab, "home");
+    lab.put("jobs/home", b"");
     let as_written = "b'begin' b'away' b'new'\n";
     assert_eq!(running.end().ok(), format!("{as_written}{as_written}b'begin' b'\\x00\\x00\\x00'\n0\n"));
 }
@@ -126,7 +118,7 @@ fn a_mapping_grows_with_a_file_that_a_stranger_lengthens_by_name() {
             _ => {}
         }
         at_home(&lab, &format!("perl -e 'truncate q(data), {}; print q(x)' >orders", (page + 1) * 4096));
-        wait_for("its store", || exists(&lab, &format!("stored{page}")).then_some(()));
+        await_step(&lab, &format!("stored{page}"));
     }
     assert_eq!(running.end().ok(), "0\n");
     let firsts: Vec<u8> = contents(&lab, "data").into_iter().step_by(4096).collect();
@@ -147,7 +139,7 @@ fn who_else_uses_a_mapped_file_is_named() {
     ];
     for (command, words) in others {
         let other = lab.start("node1", &format!("cd /srv/jobs && echo $$ > pid && {command}"));
-        wait_for("the other", || exists(&lab, "other").then_some(()));
+        await_step(&lab, "other");
         let pid = String::from_utf8(contents(&lab, "pid")).expect("a number");
         let expected = format!(
             "/srv/jobs/data: a file mapped shared and writable, which process {} {words}",
@@ -165,7 +157,7 @@ fn who_else_uses_a_mapped_file_is_named() {
     }
     lab.migrate("own", "node2");
     lab.migrate("own", "home");
-    say(&lab, "stop");
+    lab.put("jobs/stop", b"");
     assert_eq!(running.end().ok(), "b'\\x00\\x00\\x00'\n0\n");
 }
 
@@ -181,7 +173,7 @@ fn the_end_of_a_guest_that_has_moved_on_is_not_seen() {
         lab.migrate("robust", to);
         std::thread::sleep(Duration::from_millis(100));
     }
-    say(&lab, "stop");
+    lab.put("jobs/stop", b"");
     assert_eq!(running.end().ok(), "0\n");
     // Only the last end must be visible, by the kernel's FUTEX_OWNER_DIED.
     assert_eq!(contents(&lab, "robust")[75] & 0x40, 0x40);
@@ -191,9 +183,7 @@ fn the_end_of_a_guest_that_has_moved_on_is_not_seen() {
 fn start_mapper(lab: &Lab) -> Running {
     lab.put("jobs/mapper.c", include_str!("../../../programs/memory/mapped_files/mapper.c"));
     at_home(lab, "cc mapper.c -o mapper && mkfifo orders answers && echo a >data");
-    let running = lab.start("node1", "cd /srv/jobs && mosrun -J mapper ./mapper; echo $?");
-    lab.await_job("node1", "mapper");
-    running
+    lab.start_job("mapper", "cd /srv/jobs && mosrun -J mapper ./mapper; echo $?")
 }
 
 /// Runs a script in which `ask` gives the mapper an order, and `put` writes the first byte of `data`.

@@ -1,7 +1,7 @@
 //! Tests memfds and deleted files that are mapped shared.
 
 use crate::steps::{await_step, go_on, start, toured};
-use systest::lab::{Lab, wait_for};
+use systest::lab::{Lab, wait_until};
 
 /// Changes three files in all ways, and knows what each must hold. The second is sealed, and the third is as those of
 /// Python's `multiprocessing.Array`.
@@ -23,8 +23,8 @@ fn they_go_ahead_and_arrive_with_all_changes() {
         go_on(&lab, &step.to_string());
     }
     await_step(&lab, "closed");
-    wait_for("the host to free the files", || {
-        (!lab.sh("node2", "ls -l /proc/*/fd").stdout.contains("memfd:plain")).then_some(())
+    wait_until("the host to free the files", || {
+        !lab.sh("node2", "ls -l /proc/*/fd").stdout.contains("memfd:plain")
     });
     go_on(&lab, "closed");
     running.end().ok();

@@ -1,7 +1,7 @@
 //! Tests workers that were forked from a large parent: their memory must stay in common, wherever they move.
 
 use crate::steps::{await_step, go_on, start, toured};
-use systest::lab::{Lab, wait_for};
+use systest::lab::{Lab, wait_until};
 
 /// All processes change and drop other pages all the time. `ask` has a worker check its memory and whatever `own` has given
 /// it, and returns whether most of that memory is in common.
@@ -28,9 +28,9 @@ fn workers_from_home_and_from_hosts_keep_their_pages_in_common() {
             _ => {}
         }
         lab.migrate("away", to);
-        wait_for("the history of the first three processes", || {
+        wait_until("the history of the first three processes", || {
             let all = lab.processes("node1");
-            (all.iter().filter(|process| process["migrations"] == step + 1).count() == 3).then_some(())
+            all.iter().filter(|process| process["migrations"] == step + 1).count() == 3
         });
         go_on(&lab, &step.to_string());
     }
@@ -64,7 +64,7 @@ end(workers)
         let moving = lab.begin_move("away", to, 4);
         go_on(&lab, to);
         moving.end().ok();
-        assert_eq!(lab.job("node1", "away").expect("it runs")["node"], node);
+        assert_eq!(lab.place("away"), node);
         go_on(&lab, &format!("{to}-there"));
     }
     running.end().ok();

@@ -10,9 +10,10 @@
 //!
 //! Some moves use post-copy: on the way out, the victim runs on the other node while its memory still comes.
 
+use rand::rngs::SmallRng;
+use rand::{RngExt, SeedableRng};
 use serde_json::Value;
 use std::fs;
-use std::path::PathBuf;
 use std::time::Duration;
 use systest::build::binaries;
 use systest::lab::{Lab, Running, report};
@@ -28,24 +29,11 @@ const CASES: [&str; 14] = [
 /// Options of the moves.
 const WAYS: [&str; 6] = ["--live", "--post-copy", "--live", "--post-copy", "--no-post-copy", "--throttle"];
 
-/// A generator of random numbers: xorshift64.
-struct Random(u64);
-
-impl Random {
-    fn below(&mut self, limit: u64) -> u64 {
-        self.0 ^= self.0 << 13;
-        self.0 ^= self.0 >> 7;
-        self.0 ^= self.0 << 17;
-        self.0 % limit
-    }
-}
-
 /// A lab without a balancer, with the victims' program in node 1.
-fn lab() -> (Lab, PathBuf) {
+fn lab() -> Lab {
     let lab = Lab::still(3, &[]);
-    let program = lab.srv("node1", "victim");
-    fs::copy(binaries().join("examples/victim"), &program).expect("copied");
-    (lab, program)
+    fs::copy(binaries().join("examples/victim"), lab.srv("node1", "victim")).expect("copied");
+    lab
 }
 
 /// Starts a victim as a job of its own, in a folder of its own.
@@ -91,13 +79,12 @@ fn may_fail(why: &str) -> bool {
 fn what_changes_all_the_time_arrives_whole() {
     require_labs!();
     let moves = setting("LIVE_MOVES", 3u64);
-    let now = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).expect("after 1970");
-    let seed = setting("LIVE_SEED", u64::from(now.subsec_nanos()));
+    let seed = setting("LIVE_SEED", rand::random());
     let only = std::env::var("LIVE_CASES").ok();
     println!("LIVE_SEED={seed}");
-    let mut random = Random(seed | 1);
+    let mut random = SmallRng::seed_from_u64(seed);
     let nodes = setting("LIVE_NODES", 3u64).clamp(2, 3);
-    let (lab, _) = lab();
+    let lab = lab();
     let wanted = |case: &&str| only.as_ref().is_none_or(|only| only.split(',').any(|name| name == *case));
     for case in CASES.into_iter().filter(wanted) {
         let mut running = start(&lab, case);
@@ -107,9 +94,10 @@ fn what_changes_all_the_time_arrives_whole() {
             if moved == moves {
                 break;
             }
-            std::thread::sleep(Duration::from_millis(random.below(150)));
-            at = (at + 1 + random.below(nodes - 1)) % nodes;
-            match migrate(&lab, case, ["home", "node2", "node3"][at as usize], random.below(6) as usize) {
+            std::thread::sleep(Duration::from_millis(random.random_range(0..150)));
+            at = (at + 1 + random.random_range(0..nodes - 1)) % nodes;
+            let to = ["home", "node2", "node3"][at as usize];
+            match migrate(&lab, case, to, random.random_range(0..WAYS.len())) {
                 Ok(report) => {
                     moved += 1;
                     late += report["post_copy"]["pages"].as_u64().unwrap_or(0);
@@ -143,22 +131,21 @@ fn what_changes_all_the_time_arrives_whole() {
 #[test]
 fn mappings_of_all_kinds_that_change_at_random_arrive_whole() {
     require_labs!();
-    let (lab, _) = lab();
+    let lab = lab();
     lab.put("mappings.c", include_str!("../../../programs/memory/precopy/mappings.c"));
     lab.sh("node1", "cd /srv && cc -o mappings mappings.c").ok();
-    let mut random = Random(setting("LIVE_SEED", 7u64) | 1);
+    let mut random = SmallRng::seed_from_u64(setting("LIVE_SEED", 7));
     for steps_of_children in [0, 200] {
         let job = format!("m{steps_of_children}");
-        let running = lab.start(
-            "node1",
+        let running = lab.start_job(
+            &job,
             &format!("cd /srv; rm -f end; exec mosrun -J {job} ./mappings {steps_of_children}"),
         );
-        lab.await_job("node1", &job);
         let nodes = ["node2", "home", "node2", "node3", "home"].into_iter().cycle();
         let moves = 2 * setting("LIVE_MOVES", 3u64) as usize;
         let refused: Vec<String> = nodes
             .take(moves)
-            .filter_map(|to| migrate(&lab, &job, to, random.below(6) as usize).err())
+            .filter_map(|to| migrate(&lab, &job, to, random.random_range(0..WAYS.len())).err())
             .collect();
         lab.put("end", b"");
         running.end().ok();
@@ -173,7 +160,7 @@ const HUGE: &str = include_str!("../../../programs/memory/precopy/huge.py");
 #[test]
 fn huge_pages_stay_huge() {
     require_labs!();
-    let (lab, _) = lab();
+    let lab = lab();
     lab.put("huge.py", HUGE);
     let huge_mib = |node: &str| {
         let sum = "awk '/^AnonHugePages/ { sum += $2 } END { print int(sum / 1024) }' /proc/[0-9]*/smaps";

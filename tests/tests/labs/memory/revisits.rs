@@ -2,7 +2,7 @@
 
 use crate::steps;
 use std::time::Duration;
-use systest::lab::{Lab, Running, wait_for};
+use systest::lab::{Lab, Running, wait_for, wait_until};
 use systest::worker;
 
 const MIB: u32 = 64;
@@ -42,7 +42,7 @@ fn who_comes_again_brings_only_what_has_changed() {
         assert!(lab.migrate_bytes("w", "home") < ALL / 4);
         // At home, the job must not be traced, and no other node may show it.
         assert!(lab.sh("node1", &format!("cat /proc/{pid}/status")).ok().contains("TracerPid:\t0\n"));
-        wait_for("node 2 to show it no more", || lab.processes("node2").is_empty().then_some(()));
+        wait_until("node 2 to show it no more", || lab.processes("node2").is_empty());
         assert!(lab.migrate_bytes("w", "node2") < ALL / 4);
     }
     lab.migrate("w", "home");
@@ -113,7 +113,7 @@ os.execlp("sh", "sh", "-c", "touch 1; until [ -e 1.on ]; do sleep 0.05; done")"#
     assert!(has_much());
     steps::go_on(&lab, "0");
     steps::expect_at(&lab, "1", "node2");
-    wait_for("the memory to go", || (!has_much()).then_some(()));
+    wait_until("the memory to go", || !has_much());
     lab.migrate("away", "home");
     steps::go_on(&lab, "1");
     job.end().ok();

@@ -1,7 +1,7 @@
 //! Tests jobs that do not fit into the memory of their target: nobody may be killed for that.
 
 use crate::steps::{await_step, expect_at, go_on, pass_at, start};
-use systest::lab::{Lab, wait_for};
+use systest::lab::{Lab, wait_for, wait_until};
 use systest::memory::Limit;
 use systest::skip;
 
@@ -35,9 +35,7 @@ fn a_job_that_has_outgrown_its_home_stays_away_until_there_is_room() {
         manners.iter().for_each(|how| expect_no_room(&lab, how, "home"));
         go_on(&lab, step);
     }
-    wait_for("the job to wait", || {
-        lab.verb("logs", &["node1"]).stdout.contains("is held away").then_some(())
-    });
+    lab.await_log("is held away");
     drop(limit);
     await_step(&lab, "home");
     go_on(&lab, "home");
@@ -63,7 +61,7 @@ fn a_job_gets_back_under_a_tight_limit_of_its_own() {
     let limit = || Limit::of(running.pid().into(), 64 << 20).inspect(|limit| limit.add_tree(running.pid()));
     lab.migrate("away", "node2");
     let Some(first) = limit() else { return skip(NO_GROUPS) };
-    wait_for("the way home", || lab.job("node1", "away").filter(|job| job["node"] == "node1"));
+    lab.await_place("away", "node1");
     drop(first);
     lab.migrate("away", "node2");
     go_on(&lab, "1");
@@ -106,21 +104,20 @@ for _ in range(5): assert os.wait()[1] == 0
     let lab = still_lab!(3, "--mem-per-node", "2G,280M,280M");
     let running = start(&lab, POOL);
     let mib = || {
-        let told = lab.sh("node1", "migrate --explain --json job:away node3").ok();
-        let told: serde_json::Value = serde_json::from_str(&told).expect("JSON");
+        let told = lab.json("node1", "migrate --explain --json job:away node3");
         told["predicted_bytes"].as_u64().expect("a number") >> 20
     };
-    wait_for("the workers", || (lab.processes("node1").len() == 6).then_some(()));
+    wait_until("the workers", || lab.processes("node1").len() == 6);
     let copies = lab.sh("node1", "migrate --stop job:away node2");
     assert!(copies.stderr.contains("MiB are free there"), "{}{}", copies.stdout, copies.stderr);
     for to in ["node2", "node3", "node1"] {
         // The node where the job is tells its figures once a second.
-        wait_for("common pages to count once", || (48..100).contains(&mib()).then_some(()));
+        wait_until("common pages to count once", || (48..100).contains(&mib()));
         lab.migrate("away", to);
     }
     assert!(lab.processes("node1").iter().all(|one| one["migrations"] == 3), "no host was short of memory");
     go_on(&lab, "common");
-    wait_for("the copies to be counted", || (mib() >= 6 * 48).then_some(()));
+    wait_until("the copies to be counted", || mib() >= 6 * 48);
     go_on(&lab, "apart");
     running.end().ok();
 }

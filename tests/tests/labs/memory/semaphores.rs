@@ -63,6 +63,6 @@ fn workers_of_a_pool_part_and_meet_again_for_a_checkpoint() {
         go_on(&lab, "2");
         assert_eq!(running.end().ok(), "285\n285\n");
         lab.sh("node1", "rm /srv/jobs/*").ok();
-        wait_for("the job's end", || lab.job("node1", "away").is_none().then_some(()));
+        lab.await_end("away");
     }
 }

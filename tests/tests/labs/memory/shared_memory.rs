@@ -3,20 +3,12 @@
 
 use std::fs;
 use std::time::Duration;
-use systest::lab::{Lab, wait_for};
-
-/// Writes the script to node 1, in a folder of its own. Returns the start of a command that changes to that folder.
-fn script(lab: &Lab, text: &str) -> &'static str {
-    let folder = lab.srv("node1", "jobs");
-    fs::create_dir_all(&folder).expect("made");
-    fs::write(folder.join("script"), text).expect("written");
-    "cd /srv/jobs && "
-}
+use systest::lab::{Lab, wait_for, wait_until};
 
 /// Waits until home's daemon knows all processes of the job.
 fn await_processes(lab: &Lab, job: &str, count: usize) {
-    wait_for("the job's processes", || {
-        (lab.processes("node1").iter().filter(|process| process["job"] == job).count() == count).then_some(())
+    wait_until("the job's processes", || {
+        lab.processes("node1").iter().filter(|process| process["job"] == job).count() == count
     });
 }
 
@@ -25,14 +17,13 @@ fn await_processes(lab: &Lab, job: &str, count: usize) {
 const SHARERS: &str = include_str!("../../../programs/memory/shared_memory/sharers.py");
 
 /// Moves the sharers about. Before each move there is a dry run, after which everything must be as it was.
-fn moved(user: Option<&str>) {
+fn moved(as_user: bool) {
     let lab = Lab::still(3, &[]);
-    let cd = script(&lab, SHARERS);
-    lab.sh("node1", "chmod 777 /srv/jobs").ok();
-    let command = format!("{cd} mosrun -J sharers python3 script");
-    let command = match user {
-        Some(_) => format!("exec runuser -u {} -- sh -c '{command}'", lab.user()),
-        None => command,
+    lab.put("jobs/script", SHARERS);
+    let command = "cd /srv/jobs && mosrun -J sharers python3 script";
+    let command = match as_user {
+        true => format!("exec runuser -u {} -- sh -c '{command}'", lab.user()),
+        false => command.into(),
     };
     let running = lab.start("node1", &command);
     lab.await_file("jobs/ready");
@@ -51,13 +42,13 @@ fn moved(user: Option<&str>) {
 #[test]
 fn memory_shared_by_a_subtree_stays_one() {
     require_labs!();
-    moved(None);
+    moved(false);
 }
 
 #[test]
 fn memory_shared_by_a_users_subtree_stays_one() {
     require_labs!();
-    moved(Some("the lab's"));
+    moved(true);
 }
 
 /// Six processes that write into memory they share, and into memory that each has from the parent, all the time. Every
@@ -71,8 +62,8 @@ const PAGES_AHEAD: u64 = 7 * (24 << 20) / 4096;
 #[test]
 fn what_a_family_writes_while_it_moves_arrives_whole() {
     let lab = still_lab!(3);
-    let cd = script(&lab, WRITERS);
-    let running = lab.start("node1", &format!("{cd} mosrun -J writers python3 script"));
+    lab.put("jobs/script", WRITERS);
+    let running = lab.start("node1", "cd /srv/jobs && mosrun -J writers python3 script");
     lab.await_file("jobs/ready");
     for (turn, to) in ["node2", "node3", "home", "node2", "home"].into_iter().enumerate() {
         // A child that is born or ends at this moment may keep the family from moving.
@@ -99,8 +90,8 @@ const MUCH: &str = include_str!("../../../programs/memory/shared_memory/much.py"
 /// A lab with a link so slow that a move takes seconds, and the two processes on node 1.
 fn with_much() -> (Lab, systest::lab::Running) {
     let lab = Lab::still(3, &["--bandwidth", "400mbit"]);
-    let cd = script(&lab, MUCH);
-    let running = lab.start("node1", &format!("{cd} mosrun -J much python3 script 80; echo $?"));
+    lab.put("jobs/script", MUCH);
+    let running = lab.start("node1", "cd /srv/jobs && mosrun -J much python3 script 80; echo $?");
     let ready = lab.srv("node1", "jobs/ready");
     wait_for("the two of them", || fs::read(&ready).ok().filter(|said| said.len() == 2));
     await_processes(&lab, "much", 2);
@@ -121,9 +112,9 @@ fn homes_shepherd_is_killed_while_shared_memory_moves() {
     let moving = lab.begin_move("much", "node2", 32);
     lab.sh("node1", &format!("pkill -9 -f '[s]hepherd home.*--pid {root} '")).ok();
     assert_ne!(moving.end().status, 0);
-    wait_for("them to run on", || {
+    wait_until("them to run on", || {
         let status = lab.sh("node1", &format!("cat /proc/{root}/status")).stdout;
-        status.contains("TracerPid:\t0\n").then_some(())
+        status.contains("TracerPid:\t0\n")
     });
     lab.migrate("much", "node2");
     lab.migrate("much", "home");
@@ -152,8 +143,7 @@ fn a_home_coming_of_shared_memory_takes_too_long() {
     assert_eq!(lab.sh("node1", &format!("stat -Lc %b /proc/{root}/fd/3")).ok(), "0\n");
     let ran = lab.sh("node1", "migrate --timeout 1s job:much home");
     assert_ne!(ran.status, 0, "{}", ran.stdout);
-    let node = |lab: &Lab| lab.job("node1", "much").expect("there")["node"].clone();
-    assert_eq!(node(&lab), "node2");
+    assert_eq!(lab.place("much"), "node2");
     lab.migrate("much", "node3");
     lab.migrate("much", "home");
     lab.migrate("much", "node2");

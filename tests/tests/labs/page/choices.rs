@@ -5,7 +5,7 @@ use super::large::Large;
 use super::{ADDRESS, arrives, card, lab_with_page, start};
 use serde_json::json;
 use std::time::Duration;
-use systest::lab::{Lab, wait_for};
+use systest::lab::{Lab, wait_until};
 use web::{LIFETIMES, Lifetimes};
 
 fn log_in(lab: &Lab, browser: &mut Browser) {
@@ -22,11 +22,7 @@ fn of_processes(lab: &Lab, user: &str, field: &str) -> Vec<String> {
 
 #[test]
 fn an_action_hits_the_chosen_job_and_no_other() {
-    require_labs!();
-    if !browser::is_installed() {
-        return;
-    }
-    let (lab, mut browser) = lab_with_page(2);
+    let Some((lab, mut browser)) = lab_with_page(2) else { return };
     let user = lab.user();
     let stubborn = format!("sh -c 'trap \"\" TERM; sleep 601 & sleep 602; : {}'", "long ".repeat(160));
     let theirs = start(&lab, &user, "node1", "build", &stubborn);
@@ -41,7 +37,7 @@ fn an_action_hits_the_chosen_job_and_no_other() {
     browser.click(&theirs, 1);
     browser.until(in_view);
     browser.click("[data-act=pin]", 1);
-    wait_for("the pins", || (of_processes(&lab, &user, "locked") == ["true"; 3]).then_some(()));
+    wait_until("the pins", || of_processes(&lab, &user, "locked") == ["true"; 3]);
     browser.until_text("#route", "pinned");
     browser.drag(&theirs, &card("node2"));
     browser.until_text("#question[open]", "It is pinned to node1");
@@ -59,7 +55,7 @@ fn an_action_hits_the_chosen_job_and_no_other() {
     browser.touch("#rows > :last-child", 100);
     // The page may still glide, so no place of a button is sure.
     browser.value("document.querySelector('[data-act=pause]').click()");
-    wait_for("the stop", || (of_processes(&lab, &user, "state") == ["stopped"; 3]).then_some(()));
+    wait_until("the stop", || of_processes(&lab, &user, "state") == ["stopped"; 3]);
     assert_eq!(of_processes(&lab, "root", "state"), ["sleeping"]);
 
     browser.value("document.querySelector('[data-act=end]').click()");
@@ -75,11 +71,7 @@ fn an_action_hits_the_chosen_job_and_no_other() {
 
 #[test]
 fn jobs_of_dead_nodes_are_shown_as_lost() {
-    require_labs!();
-    if !browser::is_installed() {
-        return;
-    }
-    let (lab, mut browser) = lab_with_page(3);
+    let Some((lab, mut browser)) = lab_with_page(3) else { return };
     let at_home = start(&lab, "root", "node2", "homely", "sleep 601");
     let guest = start(&lab, "root", "node2", "guest", "sleep 602");
     let hosted = start(&lab, "root", "node1", "hosted", "sleep 603");
@@ -105,11 +97,7 @@ fn jobs_of_dead_nodes_are_shown_as_lost() {
 
 #[test]
 fn a_log_out_ends_every_login_of_the_browser() {
-    require_labs!();
-    if !browser::is_installed() {
-        return;
-    }
-    let (lab, mut browser) = lab_with_page(1);
+    let Some((lab, mut browser)) = lab_with_page(1) else { return };
     let mut tokens = Vec::new();
     for _ in 0..2 {
         let last = tokens.last().cloned().unwrap_or(json!(null));
@@ -136,7 +124,7 @@ fn links_and_logins_expire() {
     // The browser complains of each refusal, so the waits here do not look at its complaints.
     let shows = |browser: &mut Browser, part: &str, text: &str| {
         let expression = format!("document.querySelector('{part}')?.textContent.includes('{text}')");
-        wait_for(text, || (browser.value(&expression) == true).then_some(()));
+        wait_until(text, || browser.value(&expression) == true);
         browser.complaints.clear();
     };
     let old_link = Large::serve(Lifetimes { link: Duration::ZERO, ..LIFETIMES });
@@ -170,7 +158,7 @@ fn another_address_than_loopback_shows_nothing_before_a_login_over_tls() {
     browser.call("Page.navigate", json!({ "url": page }));
     let is_locked =
         "document.body?.classList.contains('locked') && !document.querySelector('.chip[data-key]')";
-    wait_for("the locked page", || (browser.value(is_locked) == true).then_some(()));
+    wait_until("the locked page", || browser.value(is_locked) == true);
     browser.complaints.clear();
     browser.open(link.trim());
     arrives(&mut browser, &chip, "node1");

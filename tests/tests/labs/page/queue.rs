@@ -1,6 +1,5 @@
 //! The batch queue on the page.
 
-use super::browser;
 use super::large::MARKUP;
 use super::{ADDRESS, lab_with_page, nameless_controls};
 use serde_json::{Value, json};
@@ -15,11 +14,7 @@ fn button(id: &str, action: &str) -> String {
 
 #[test]
 fn a_user_holds_and_cancels_own_jobs_of_the_queue() {
-    require_labs!();
-    if !browser::is_installed() {
-        return;
-    }
-    let (lab, mut browser) = lab_with_page(2);
+    let Some((lab, mut browser)) = lab_with_page(2) else { return };
     let user = lab.user();
     let submit = |user: &str, options: &str| {
         let script = format!("cd /tmp; mosq submit --json -o /dev/null {options} sleep 600");

@@ -2,7 +2,7 @@
 
 use crate::io::terminal::login;
 use crate::steps::{await_step, expect_at, go_on, start, tour};
-use systest::lab::{Lab, wait_for};
+use systest::lab::{Lab, wait_until};
 use systest::pty::SUSPEND;
 
 /// Counts real-time signals, which the kernel does not merge, in the parent, an old child and a new one. Signal 41 ends
@@ -10,8 +10,7 @@ use systest::pty::SUSPEND;
 const COUNTERS: &str = include_str!("../../../programs/processes/group_signals/counters.py");
 
 fn await_witness(lab: &Lab, group: i64) -> String {
-    let find = format!("pgrep -g {group} -xf mos-witness");
-    wait_for("a witness", || Some(lab.sh("node1", &find).stdout).filter(|found| !found.is_empty()))
+    lab.until("node1", &format!("pgrep -g {group} -xf mos-witness"))
 }
 
 #[test]
@@ -24,7 +23,7 @@ fn a_signal_to_the_group_reaches_each_process_once_and_others_reach_one() {
     // A witness that somebody kills is replaced, and the job notices nothing.
     let first = await_witness(&lab, pid);
     lab.sh("node1", &format!("kill -9 {first}")).ok();
-    wait_for("another witness", || (await_witness(&lab, pid) != first).then_some(()));
+    wait_until("another witness", || await_witness(&lab, pid) != first);
     assert!(!lab.sh("node1", "mosps -a").ok().contains("witness"));
     let signals =
         format!("kill -40 -{pid}; kill -40 {pid}; kill -40 -{pid}; kill -40 -{pid}; kill -41 -{pid}");
@@ -34,7 +33,7 @@ fn a_signal_to_the_group_reaches_each_process_once_and_others_reach_one() {
     )
     .ok();
     assert_eq!(running.end().ok(), "4 3 3\n");
-    wait_for("the witness' end", || (lab.sh("node1", "pgrep mos-witness").status == 1).then_some(()));
+    wait_until("the witness' end", || lab.sh("node1", "pgrep mos-witness").status == 1);
 }
 
 /// The states on node 2 of the processes that run `sleep 1000`.
@@ -47,7 +46,7 @@ fn start_sleepers(lab: &Lab, count: usize) {
     await_step(lab, "ready");
     lab.migrate("away", "node2");
     go_on(lab, "ready");
-    wait_for("the programs", || (sleepers(lab).len() == count).then_some(()));
+    wait_until("the programs", || sleepers(lab).len() == count);
 }
 
 const READY: &str = "cd /srv/jobs; touch ready; until [ -e ready.on ]; do :; done";
@@ -64,12 +63,12 @@ fn timeout_and_kill_end_programs_that_have_just_begun() {
         let running = lab.start("node1", &job);
         start_sleepers(&lab, 4);
         lab.sh("node1", "pkill -ALRM -x timeout").ok();
-        wait_for("the programs' end", || sleepers(&lab).is_empty().then_some(()));
+        wait_until("the programs' end", || sleepers(&lab).is_empty());
         running.end();
         lab.sh("node1", "rm /srv/jobs/ready*").ok();
-        wait_for("the job's end", || {
+        wait_until("the job's end", || {
             lab.sh("node1", "pkill -x tail");
-            lab.job("node1", "away").is_none().then_some(())
+            lab.job("node1", "away").is_none()
         });
     }
 }
@@ -80,7 +79,7 @@ fn ctrl_z_fg_and_kill_reach_programs_that_have_just_begun() {
     let mut terminal = login(&lab);
     terminal.press(&format!("mosrun -J away bash -c '{READY}; sleep 1000 | sleep 1000; true'\r"));
     start_sleepers(&lab, 2);
-    let await_states = |wanted: &str| wait_for(wanted, || (sleepers(&lab) == wanted).then_some(()));
+    let await_states = |wanted: &str| wait_until(wanted, || sleepers(&lab) == wanted);
     terminal.press(SUSPEND);
     terminal.expect("Stopped");
     await_states("TT");

@@ -1,8 +1,8 @@
 //! Tests job control, and calls for processes outside of the job, by a job that stays away.
 
 use crate::io::terminal::login;
-use crate::steps::{await_step, expect_at, go_on, start, tour};
-use systest::lab::{Lab, wait_for};
+use crate::steps::{as_user, await_step, move_at, start, tour};
+use systest::lab::{Lab, wait_for, wait_until};
 use systest::pty::{END, INTERRUPT, SUSPEND};
 
 /// Waits until `ps` at home shows `cat` in such a state: stopped or not, in the foreground or not.
@@ -38,11 +38,11 @@ fn a_shell_controls_its_jobs_away() {
         // The leader of this group ends before it has a deputy.
         terminal.press("/bin/true | sleep 1234 &\r");
         let state = || lab.sh("node1", "ps -o stat= -p $(pgrep -xf 'sleep 1234')").stdout;
-        wait_for("its deputy", || (!state().is_empty()).then_some(()));
+        wait_until("its deputy", || !state().is_empty());
         terminal.press("fg\r");
-        wait_for("the foreground", || state().contains('+').then_some(()));
+        wait_until("the foreground", || state().contains('+'));
         terminal.press(INTERRUPT);
-        wait_for("its end", || state().is_empty().then_some(()));
+        wait_until("its end", || state().is_empty());
         // A reader in the background is stopped, and takes no keys from the shell.
         terminal.press("cat -n &\r");
         await_cat(&lab, true, false);
@@ -58,7 +58,7 @@ fn a_shell_controls_its_jobs_away() {
         terminal.press(SUSPEND);
         terminal.expect("Stopped");
         await_cat(&lab, true, false);
-        assert_eq!(lab.job("node1", "away").expect("it runs")["node"], "node2", "{shell}");
+        assert_eq!(lab.place("away"), "node2", "{shell}");
         lab.migrate("away", "node3");
         terminal.press("fg\r");
         await_cat(&lab, false, true);
@@ -71,9 +71,9 @@ fn a_shell_controls_its_jobs_away() {
         terminal.expect("away> ");
         terminal.press(END);
         terminal.expect("ready> ");
-        wait_for("the job's end", || lab.job("node1", "away").is_none().then_some(()));
+        lab.await_end("away");
     }
-    let log = lab.verb("logs", &["node1"]).stdout;
+    let log = lab.log("node1");
     assert!(!log.contains("comes home"), "{log}");
 }
 
@@ -93,16 +93,13 @@ const CALLER: &str = include_str!("../../../programs/processes/job_control/calle
 #[test]
 fn processes_outside_are_signalled_and_reniced_from_away() {
     let lab = still_lab!(3);
-    let user = lab.user();
-    let as_user = format!("setpriv --reuid {user} --regid $(id -g {user}) --clear-groups");
+    let as_user = as_user(&lab);
     let outsider = lab.start("node1", &format!("cd /srv/jobs && {as_user} /usr/bin/python3 -c '{OUTSIDER}'"));
     await_step(&lab, "outsider");
     let running = start(&lab, CALLER);
     tour(&lab, &["node2"]);
     let pid = lab.sh("node1", "cat /srv/jobs/caller").ok();
-    expect_at(&lab, "1", "node2");
-    lab.migrate("away", "node3");
-    go_on(&lab, "1");
+    move_at(&lab, "1", "node2", "node3");
     lab.sh(
         "node1",
         &format!(
@@ -110,9 +107,7 @@ fn processes_outside_are_signalled_and_reniced_from_away() {
         ),
     )
     .ok();
-    expect_at(&lab, "2", "node3");
-    lab.migrate("away", "home");
-    go_on(&lab, "2");
+    move_at(&lab, "2", "node3", "home");
     assert_eq!(running.end().ok(), "5 idle\nTrue True\n");
     assert_eq!(outsider.end().ok(), format!("201 2 {pid} 5\n"));
 }

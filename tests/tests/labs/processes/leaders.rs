@@ -17,7 +17,7 @@ fn leaders(first: &str, stops: &[(&str, &str)]) {
     tour(&lab, &nodes);
     go_on(&lab, &nodes.len().to_string());
     assert_eq!(running.end().ok(), "right\n");
-    let logs = ["node1", "node2", "node3"].map(|node| lab.verb("logs", &[node]).stdout).concat();
+    let logs = ["node1", "node2", "node3"].map(|node| lab.log(node)).concat();
     assert!(!logs.contains("WARN") && !logs.contains("comes home"), "{logs}");
 }
 

@@ -1,16 +1,14 @@
 //! Tests processes that a job makes while it is away: they run there, go home with it, and are seen and reached from home.
 
 use std::fs;
-use systest::lab::{Lab, Running, wait_for};
+use systest::lab::{Lab, Running, wait_for, wait_until};
 
 /// Starts a script as a job, which goes to node 2 before it does anything.
 fn start_away(lab: &Lab, shell: &str, text: &str) -> Running {
     let script = format!("while [ ! -e /srv/jobs/go ]; do :; done\n{text}");
     lab.put("jobs/script", script);
     let running =
-        lab.start("node1", &format!("cd /srv/jobs && mosrun -J away {shell} script; echo status $?"));
-    lab.await_job("node1", "away");
-    lab.migrate("away", "node2");
+        lab.start_away("away", &format!("cd /srv/jobs && mosrun -J away {shell} script; echo status $?"));
     lab.put("jobs/go", b"");
     running
 }
@@ -75,8 +73,7 @@ const PAIRS: &str = include_str!("../../../programs/processes/natives/pairs.py")
 fn pairs_of_sockets_go_along() {
     let lab = still_lab!(3);
     lab.put("jobs/pairs.py", PAIRS);
-    let running = lab.start("node1", "cd /srv/jobs && mosrun -J away python3 pairs.py; echo status $?");
-    lab.await_job("node1", "away");
+    let running = lab.start_job("away", "cd /srv/jobs && mosrun -J away python3 pairs.py; echo status $?");
     for (name, to) in [("first", "node2"), ("second", "home"), ("third", "node2"), ("fourth", "node3")] {
         lab.await_file(&format!("jobs/{name}"));
         if name == "second" {
@@ -119,13 +116,11 @@ fn files_are_locked_at_home() {
     taken(1);
     // The others wait on another node, until both locks are free.
     lab.put("jobs/waits.py", WAITS);
-    let waits = lab.start("node1", "cd /srv/jobs && mosrun -J waits python3 waits.py | tee waited");
-    lab.await_job("node1", "waits");
-    lab.migrate("waits", "node2");
+    let waits = lab.start_away("waits", "cd /srv/jobs && mosrun -J waits python3 waits.py | tee waited");
     lab.migrate("away", "home");
     taken(1);
     lab.await_text("jobs/waited", "late\nlate\n");
-    assert_eq!(lab.job("node1", "waits").expect("it waits")["node"], "node2");
+    assert_eq!(lab.place("waits"), "node2");
     lab.put("jobs/end", b"");
     assert_eq!(waits.end().ok(), "late\nlate\nmine\nmine\n");
     assert_eq!(running.end().ok(), "status 0\n");
@@ -140,7 +135,7 @@ fn a_child_that_stays_is_seen_and_reached_at_home() {
         fs::read_to_string(lab.srv("node1", "jobs/child")).ok()?.trim().parse::<i32>().ok()
     });
     let shown = || lab.sh("node1", &format!("ps -o ppid= -p {child}")).stdout;
-    wait_for("the child to be shown at home", || (!shown().trim().is_empty()).then_some(()));
+    wait_until("the child to be shown at home", || !shown().trim().is_empty());
     let parent = lab.job("node1", "away").expect("it runs")["pid"].to_string();
     assert_eq!(shown().trim(), parent);
     assert!(is_away(&lab));
@@ -173,7 +168,7 @@ fn a_child_outlives_a_job_that_is_away() {
     let running = start_away(&lab, "sh", text);
     assert_eq!(running.end().ok(), "status 3\n");
     let orphan = lab.srv("node1", "jobs/orphan");
-    wait_for("the orphan's work", || orphan.exists().then_some(()));
+    wait_until("the orphan's work", || orphan.exists());
     lab.await_gone(&["node1", "node2"], "migd shepherd");
 }
 
@@ -213,9 +208,7 @@ fn limits_and_groups_of_a_child_come_home() {
     let text = include_str!("../../../programs/processes/natives/limited_child.py");
     let start = "import os\nwhile not os.path.exists('/srv/jobs/go'): pass\n";
     lab.put("jobs/script", format!("{start}{text}"));
-    let running = lab.start("node1", "cd /srv/jobs && mosrun -J away python3 script");
-    lab.await_job("node1", "away");
-    lab.migrate("away", "node2");
+    let running = lab.start_away("away", "cd /srv/jobs && mosrun -J away python3 script");
     lab.put("jobs/go", b"");
     lab.await_file("jobs/stands");
 
@@ -233,9 +226,7 @@ fn a_program_from_home_can_be_overwritten_as_soon_as_it_has_ended() {
         cp /bin/sh p$n; (./p$n -c \": >ready$n; until [ -e go ]; do sleep 0.1; done\"; : >p$n) &
     done; wait; cat p? | wc -c";
     let running = lab.start("node1", &format!("cd /srv/jobs && mosrun -J away sh -c '{job}'"));
-    wait_for("the programs", || {
-        (1..=6).all(|n| lab.srv("node1", &format!("jobs/ready{n}")).exists()).then_some(())
-    });
+    wait_until("the programs", || (1..=6).all(|n| lab.srv("node1", &format!("jobs/ready{n}")).exists()));
     lab.migrate("away", "node2");
     lab.put("jobs/go", b"");
     assert_eq!(running.end().ok(), "0\n");

@@ -2,7 +2,7 @@
 
 use crate::steps::{await_step, expect_at, go_on, start, tour};
 use std::process::Command;
-use systest::lab::{Lab, wait_for};
+use systest::lab::Lab;
 use systest::skip;
 
 const MAKER: &str = include_str!("../../../programs/processes/new_pids/maker.py");
@@ -66,7 +66,7 @@ fn the_user_learns_that_a_guest_waits_for_a_number() {
     let taker = lab.start("node1", TAKER);
     await_step(&lab, "taken");
     go_on(&lab, "made");
-    wait_for("the notice", || lab.verb("logs", &["node1"]).stdout.contains("is held away").then_some(()));
+    lab.await_log("is held away");
     go_on(&lab, "taken");
     taker.end().ok();
     let ended = running.end();

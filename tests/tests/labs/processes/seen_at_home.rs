@@ -1,7 +1,7 @@
 //! Tests what `ps`, `pkill`, `renice` and their like at home see and reach of processes that were born away.
 
-use crate::steps::{await_step, expect_at, go_on, pass_at, start, tour};
-use systest::lab::wait_for;
+use crate::steps::{await_step, expect_at, go_on, move_at, pass_at, start, tour};
+use systest::lab::wait_until;
 
 const CHILDREN: &str = include_str!("../../../programs/processes/seen_at_home/children.py");
 
@@ -27,9 +27,7 @@ fn processes_born_away_have_their_names_groups_and_settings_at_home() {
     go_on(&lab, "born");
     lab.until("node1", &format!("pgrep -g {child}"));
     lab.sh_as(&user, "node1", &format!("renice 17 {child}")).ok();
-    expect_at(&lab, "changed", "node2");
-    lab.migrate("away", "home");
-    go_on(&lab, "changed");
+    move_at(&lab, "changed", "node2", "home");
     assert_eq!(running.end().ok(), "-15\n18 -1\n");
 }
 
@@ -128,9 +126,7 @@ fn a_process_is_there_as_soon_as_its_pid_is_written() {
     let script = "step() { : > $1; until [ -e $1.on ]; do sleep 0.02; done; }; step 0
         for n in 1 2 3 4 5; do sleep 60 & echo $! >pid; wait $!; echo $?; done 2>/dev/null; step 1";
     let job = lab.start("node1", &format!("cd /srv/jobs; mkfifo pid; mosrun -J away sh -c '{script}'"));
-    expect_at(&lab, "0", "node1");
-    lab.migrate("away", "node2");
-    go_on(&lab, "0");
+    move_at(&lab, "0", "node1", "node2");
     lab.sh(
         "node1",
         "cd /srv/jobs; exec 3<>pid; for n in 1 2 3 4 5; do read pid <&3; kill $pid || exit; done",
@@ -158,7 +154,7 @@ os.wait()
     await_step(&lab, "spawned");
     lab.sh("node1", &format!("kill -USR1 {pid}")).ok();
     let is_pending = || lab.sh("node2", "grep -q 'ShdPnd.*200$' /proc/[0-9]*/status").status == 0;
-    wait_for("the signal", || is_pending().then_some(()));
+    wait_until("the signal", is_pending);
     lab.sh("node1", ": >/srv/jobs/fifo").ok();
     assert_eq!(running.end().ok(), "signalled\n");
 }

@@ -2,7 +2,7 @@
 //! `STORM_MOVES` sets the number of moves and dumps.
 
 use std::fs;
-use systest::lab::wait_for;
+use systest::lab::wait_until;
 use systest::setting;
 
 #[test]
@@ -22,7 +22,7 @@ fn an_exec_ends_threads_that_wait_for_home_or_for_a_tracer() {
     {
         failed.extend(Some(lab.sh("node1", &order)).filter(|done| done.status != 0).map(|done| done.stderr));
         let before = turns();
-        wait_for("further programs", || (turns() > before + 4 || !job.runs()).then_some(()));
+        wait_until("further programs", || turns() > before + 4 || !job.runs());
         assert!(job.runs(), "after {order}: {:?} {failed:#?}", job.end());
     }
     lab.put("end", "");

@@ -2,7 +2,7 @@
 
 use serde_json::Value;
 use std::fs;
-use systest::lab::{Lab, wait_for};
+use systest::lab::{Lab, Running, wait_for, wait_until};
 
 /// The processes of a job, as home's daemon has them.
 fn processes(lab: &Lab, job: &str) -> Vec<Value> {
@@ -10,18 +10,17 @@ fn processes(lab: &Lab, job: &str) -> Vec<Value> {
     all.filter(|process| process["job"] == job && process["home"] == "node1").collect()
 }
 
-/// Writes a script to a node, with `/srv/jobs` as a clean working directory. Returns the start of a command that
-/// changes to it.
-fn script(lab: &Lab, node: &str, text: &str) -> String {
-    let folder = lab.srv(node, "jobs");
-    fs::create_dir_all(&folder).expect("made");
-    fs::write(folder.join("script"), text).expect("written");
-    "cd /srv/jobs && ".to_string()
+/// Starts a command as a job in `/srv/jobs`, where the file `script` has this text. Waits until it has so many processes.
+fn start(lab: &Lab, job: &str, command: &str, text: &str, count: usize) -> Running {
+    lab.put("jobs/script", text);
+    let running = lab.start("node1", &format!("cd /srv/jobs && mosrun -J {job} {command}"));
+    await_processes(lab, job, count);
+    running
 }
 
 /// Waits until the job has at least so many processes.
 fn await_processes(lab: &Lab, job: &str, count: usize) {
-    wait_for("the job's processes", || (processes(lab, job).len() >= count).then_some(()));
+    wait_until("the job's processes", || processes(lab, job).len() >= count);
 }
 
 /// Each child does the same work again and again until there is a file `end`.
@@ -38,16 +37,14 @@ sort -u a b c
 fn a_family_that_changes_just_before_its_freeze_moves_all_the_same() {
     const PROGRAM: &str = include_str!("../../../programs/processes/trees/changes.py");
     let lab = still_lab!(2);
-    let cd = script(&lab, "node1", PROGRAM);
-    let second_attempts = || lab.verb("logs", &["node1"]).stdout.matches("just before the freeze").count();
+    let second_attempts = || lab.log("node1").matches("just before the freeze").count();
     for kind in ["walks", "forks"] {
-        let running = lab.start("node1", &format!("{cd} mosrun -J {kind} python3 script {kind}"));
-        await_processes(&lab, kind, 3);
+        let running = start(&lab, kind, &format!("python3 script {kind}"), PROGRAM, 3);
         let before = second_attempts();
-        wait_for("a second attempt", || {
+        wait_until("a second attempt", || {
             lab.migrate(kind, "node2");
             lab.migrate(kind, "home");
-            (second_attempts() > before).then_some(())
+            second_attempts() > before
         });
         lab.put(&format!("jobs/{kind}"), b"");
         assert_eq!(running.end().ok(), "right\n");
@@ -68,9 +65,7 @@ for child in children: os.kill(child, 9)
 print('right')
 ";
     let lab = still_lab!(2);
-    let cd = script(&lab, "node1", PROGRAM);
-    let running = lab.start("node1", &format!("{cd} mosrun -J runs python3 script"));
-    await_processes(&lab, "runs", 3);
+    let running = start(&lab, "runs", "python3 script", PROGRAM, 3);
     for node in ["node2", "home"].repeat(20) {
         lab.migrate("runs", node);
     }
@@ -81,10 +76,9 @@ print('right')
 #[test]
 fn children_that_compute_go_out_and_come_home() {
     let lab = still_lab!(3);
-    let cd = script(&lab, "node1", COUNTING);
-    let plain = lab.sh("node1", &format!("{cd} touch end && sh script && rm end")).ok();
-    let running = lab.start("node1", &format!("{cd} mosrun -J tree sh script"));
-    await_processes(&lab, "tree", 4);
+    lab.put("jobs/script", COUNTING);
+    let plain = lab.sh("node1", "cd /srv/jobs && touch end && sh script && rm end").ok();
+    let running = start(&lab, "tree", "sh script", COUNTING, 4);
     lab.migrate("tree", "node2");
     let there = processes(&lab, "tree");
     assert!(there.len() == 4 && there.iter().all(|p| p["node"] == "node2"), "{there:#?}");
@@ -93,7 +87,7 @@ fn children_that_compute_go_out_and_come_home() {
     lab.migrate("tree", "node3");
     lab.migrate("tree", "home");
     assert!(processes(&lab, "tree").iter().all(|p| p["node"] == "node1"));
-    lab.sh("node1", &format!("{cd} touch end")).ok();
+    lab.sh("node1", "touch /srv/jobs/end").ok();
     assert_eq!(running.end().ok(), plain);
     lab.await_gone(&["node2", "node3"], "script");
 }
@@ -105,10 +99,8 @@ const FAMILY: &str = include_str!("../../../programs/family.py");
 #[test]
 fn a_family_with_one_of_everything() {
     let lab = still_lab!(3);
-    let cd = script(&lab, "node1", FAMILY);
-    let running = lab.start("node1", &format!("{cd} mosrun -J family python3 script"));
+    let running = start(&lab, "family", "python3 script", FAMILY, 8);
     lab.await_file("jobs/ready");
-    await_processes(&lab, "family", 8);
     for to in ["node2", "node3", "home", "node3", "home", "node2"] {
         lab.migrate("family", to);
     }
@@ -129,30 +121,26 @@ wait $one; echo first $?
 wait $two; echo second $?
 wait $three; echo third $?
 ";
-    let cd = script(&lab, "node1", text);
-    let running = lab.start("node1", &format!("{cd} mosrun -J ends sh script"));
-    await_processes(&lab, "ends", 4);
+    let running = start(&lab, "ends", "sh script", text, 4);
     lab.migrate("ends", "node2");
-    lab.sh("node1", &format!("{cd} touch away")).ok();
+    lab.sh("node1", "touch /srv/jobs/away").ok();
     // The first two children end on node 2, where the script waits for them.
-    wait_for("the first two ends", || (processes(&lab, "ends").len() == 2).then_some(()));
+    wait_until("the first two ends", || processes(&lab, "ends").len() == 2);
     lab.migrate("ends", "home");
-    lab.sh("node1", &format!("{cd} touch back")).ok();
+    lab.sh("node1", "touch /srv/jobs/back").ok();
     assert_eq!(running.end().ok(), "first 3\nsecond 0\nthird 5\n");
 }
 
 #[test]
 fn a_new_daemon_knows_where_a_child_runs_that_was_born_away() {
     let lab = still_lab!(2);
-    let cd = script(&lab, "node1", "until [ -e go ]; do sleep 0.05; done; sleep 1000; :");
-    let running = lab.start("node1", &format!("{cd} mosrun -J born sh script"));
-    await_processes(&lab, "born", 1);
+    let running = start(&lab, "born", "sh script", "until [ -e go ]; do sleep 0.05; done; sleep 1000; :", 1);
     lab.migrate("born", "node2");
-    lab.sh("node1", &format!("{cd} touch go")).ok();
+    lab.sh("node1", "touch /srv/jobs/go").ok();
     let child = || processes(&lab, "born").into_iter().find(|one| one["command"] == "sleep 1000");
     let pid = &wait_for("the child's deputy", child)["pid"];
     let is_saved = || lab.sh("node1", &format!("grep -qrw {pid} /run/mos/state/running")).status == 0;
-    wait_for("the daemon's note of it", || is_saved().then_some(()));
+    wait_until("the daemon's note of it", is_saved);
     lab.verb("restart", &["--daemon", "node1"]).ok();
     let away =
         || processes(&lab, "born").into_iter().find(|one| one["pid"] == *pid && one["node"] == "node2");
@@ -174,9 +162,7 @@ if os.fork() == 0:
 while not os.path.exists('go'): time.sleep(0.05)
 sys.exit(3)
 ";
-    let cd = script(&lab, "node1", text);
-    let running = lab.start("node1", &format!("{cd} mosrun -J orphan python3 script; echo $?"));
-    await_processes(&lab, "orphan", 2);
+    let running = start(&lab, "orphan", "python3 script; echo $?", text, 2);
     lab.migrate("orphan", "node2");
     lab.put("jobs/go", b"");
     assert_eq!(running.end().ok(), "3\n");
@@ -198,9 +184,7 @@ fn pids(lab: &Lab, job: &str) -> Vec<i64> {
 #[test]
 fn a_child_moves_while_its_parent_waits_at_home() {
     let lab = still_lab!(2);
-    let cd = script(&lab, "node1", WAITING);
-    let running = lab.start("node1", &format!("{cd} mosrun -J middle python3 script 1"));
-    await_processes(&lab, "middle", 4);
+    let running = start(&lab, "middle", "python3 script 1", WAITING, 4);
     let all = pids(&lab, "middle");
     lab.sh("node1", &format!("migrate {} node2", all[1])).ok();
     let there = processes(&lab, "middle").into_iter().filter(|p| p["node"] == "node2").count();
@@ -211,8 +195,8 @@ fn a_child_moves_while_its_parent_waits_at_home() {
     assert_eq!(there, 4);
     // A signal to a deputy at home reaches its guest. The guest's parent, which is away, learns of its end there.
     lab.sh("node1", &format!("kill -TERM {}", all[2])).ok();
-    wait_for("the end of the second child", || (processes(&lab, "middle").len() == 3).then_some(()));
-    lab.sh("node1", &format!("{cd} touch end")).ok();
+    wait_until("the end of the second child", || processes(&lab, "middle").len() == 3);
+    lab.sh("node1", "touch /srv/jobs/end").ok();
     assert_eq!(running.end().ok(), "0 0\n1 15\n2 512\n");
 }
 
@@ -224,26 +208,24 @@ const KNOWS_ITS_MEMORY: &str = include_str!("../../../programs/processes/trees/k
 #[test]
 fn a_child_that_was_away_alone_moves_with_its_parent() {
     let lab = still_lab!(3);
-    let cd = script(&lab, "node1", KNOWS_ITS_MEMORY);
-    let running = lab.start("node1", &format!("{cd} mosrun -J knows python3 script"));
-    let at = |name: String| lab.srv("node1", &format!("jobs/{name}"));
+    let running = start(&lab, "knows", "python3 script", KNOWS_ITS_MEMORY, 2);
     let mut turn = 0;
     let mut next = |moves: &[(usize, &str)]| {
-        wait_for("the child", || at(format!("ready{turn}")).exists().then_some(()));
+        lab.await_file(&format!("jobs/ready{turn}"));
         await_processes(&lab, "knows", 2);
         for (who, to) in moves {
             lab.sh("node1", &format!("migrate {} {to}", pids(&lab, "knows")[*who])).ok();
         }
-        fs::write(at(format!("go{turn}")), b"").expect("written");
+        lab.put(&format!("jobs/go{turn}"), b"");
         turn += 1;
     };
     next(&[(1, "node2"), (0, "node3")]);
     next(&[(0, "home"), (1, "node2"), (1, "home")]);
     next(&[(0, "node2"), (0, "home"), (1, "node2")]);
     next(&[(1, "home"), (0, "node3")]);
-    wait_for("the child", || at("ready4".into()).exists().then_some(()));
-    fs::write(at("stop".into()), b"").expect("written");
-    fs::write(at("go4".into()), b"").expect("written");
+    lab.await_file("jobs/ready4");
+    lab.put("jobs/stop", b"");
+    lab.put("jobs/go4", b"");
     assert_eq!(running.end().ok(), "all is there\n");
 }
 
@@ -253,10 +235,8 @@ const COMMON: &str = include_str!("../../../programs/processes/trees/common.py")
 #[test]
 fn memory_in_common_goes_over_the_link_once() {
     let lab = still_lab!(3);
-    let cd = script(&lab, "node1", COMMON);
-    let running = lab.start("node1", &format!("{cd} mosrun -J common python3 script"));
+    let running = start(&lab, "common", "python3 script", COMMON, 4);
     lab.await_file("jobs/ready");
-    await_processes(&lab, "common", 4);
     (0..3).for_each(|child| lab.await_file(&format!("jobs/filled{child}")));
     let sent = |to: &str| {
         let report = lab.migrate_report("common", to);
@@ -275,35 +255,31 @@ fn memory_in_common_goes_over_the_link_once() {
 #[test]
 fn homes_shepherd_is_killed_in_the_middle_of_a_move() {
     let lab = still_lab!(2, "--bandwidth", "400mbit");
-    let cd = script(&lab, "node1", WAITING);
-    let running = lab.start("node1", &format!("{cd} mosrun -J mid python3 script 60"));
-    await_processes(&lab, "mid", 4);
+    let running = start(&lab, "mid", "python3 script 60", WAITING, 4);
     (0..3).for_each(|child| lab.await_file(&format!("jobs/filled{child}")));
     let root = pids(&lab, "mid")[0];
     // 180 MiB at 400 Mbit/s take some seconds.
     let moving = lab.begin_move("mid", "node2", 32);
     lab.sh("node1", &format!("pkill -9 -f '[s]hepherd home.*--pid {root} '")).ok();
     assert_ne!(moving.end().status, 0);
-    wait_for("all of them to run on", || {
+    wait_until("all of them to run on", || {
         let runs = |pid: &i64| {
             let status = lab.sh("node1", &format!("cat /proc/{pid}/status")).stdout;
             status.contains("TracerPid:\t0\n") && status.contains("SigBlk:\t0000000000000000\n")
         };
-        pids(&lab, "mid").iter().all(runs).then_some(())
+        pids(&lab, "mid").iter().all(runs)
     });
     assert_eq!(pids(&lab, "mid").len(), 4);
     lab.migrate("mid", "node2");
     lab.migrate("mid", "home");
-    lab.sh("node1", &format!("{cd} touch end")).ok();
+    lab.sh("node1", "touch /srv/jobs/end").ok();
     assert_eq!(running.end().ok(), "0 0\n1 256\n2 512\n");
 }
 
 #[test]
 fn the_host_is_lost_with_a_subtree() {
     let lab = still_lab!(2);
-    let cd = script(&lab, "node1", WAITING);
-    let running = lab.start("node1", &format!("{cd} mosrun -J lost python3 script 1; echo $?"));
-    await_processes(&lab, "lost", 4);
+    let running = start(&lab, "lost", "python3 script 1; echo $?", WAITING, 4);
     lab.migrate("lost", "node2");
     lab.sh("node2", "pkill -9 -f '[s]hepherd host'").ok();
     // No process is left on either side, and nobody waits for one.
@@ -317,20 +293,18 @@ const SIGNALLING: &str = include_str!("../../../programs/processes/trees/signall
 #[test]
 fn they_signal_each_other_where_they_are() {
     let lab = still_lab!(2);
-    let cd = script(&lab, "node1", SIGNALLING);
-    let running = lab.start("node1", &format!("{cd} mosrun -J sig python3 script"));
-    await_processes(&lab, "sig", 2);
+    let running = start(&lab, "sig", "python3 script", SIGNALLING, 2);
     let child = pids(&lab, "sig")[1];
     lab.await_file("jobs/handles");
     lab.migrate("sig", "node2");
     let say = |name: &str| lab.put(&format!("jobs/{name}"), b"");
     say("away");
     let state = || lab.sh("node1", &format!("ps -o state= -p {child}")).stdout;
-    wait_for("its deputy to stop too", || state().starts_with(['T', 't']).then_some(()));
+    wait_until("its deputy to stop too", || state().starts_with(['T', 't']));
     let all = processes(&lab, "sig");
     assert!(all.iter().all(|process| process["node"] == "node2"), "none came home for a signal: {all:#?}");
     lab.migrate("sig", "home");
-    wait_for("it to be stopped at home", || state().starts_with('T').then_some(()));
+    wait_until("it to be stopped at home", || state().starts_with('T'));
     lab.migrate("sig", "node2");
     say("seen");
     let conts = lab.srv("node1", "jobs/conts");
@@ -342,7 +316,7 @@ fn they_signal_each_other_where_they_are() {
 }
 
 /// Starts the job `many`, and waits until it has so many sleeping children.
-fn sleepers(lab: &Lab, count: usize) -> systest::lab::Running {
+fn sleepers(lab: &Lab, count: usize) -> Running {
     lab.put("jobs/job.pl", include_str!("../../../programs/processes/trees/sleepers.pl"));
     let running = lab.start("node1", &format!("cd /srv/jobs && mosrun -J many perl job.pl {count}"));
     crate::steps::await_step(lab, "ready");

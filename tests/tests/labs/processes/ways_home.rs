@@ -3,7 +3,7 @@
 
 use crate::steps::{await_step, expect_at, go_on, start, tour, toured};
 use nix::fcntl::{Flock, FlockArg};
-use systest::lab::wait_for;
+use systest::lab::wait_until;
 
 /// Each socket is made twice. One tells at once what the other has to tell after the moves.
 const ERRORS: &str = include_str!("../../../programs/processes/ways_home/errors.py");
@@ -43,7 +43,7 @@ fn the_user_learns_why_a_guest_waits_that_cannot_come_home() {
     let lab = still_lab!(3);
     let running = start(&lab, HELD);
     tour(&lab, &["node2"]);
-    wait_for("the failure", || lab.verb("logs", &["node1"]).stdout.contains("not moved").then_some(()));
+    lab.await_log("not moved");
     go_on(&lab, "told");
     let ended = running.end();
     assert_eq!(ended.stderr.matches("cannot come home").count(), 1, "{ended:?}");
@@ -89,7 +89,7 @@ fn the_memory_of_a_guest_that_waits_for_home_is_copied_before_the_freeze() {
     drop(lock);
     assert_eq!(running.end().ok(), "done\n");
     for host in ["node2", "node3"] {
-        let log = lab.verb("logs", &[host]).stdout;
+        let log = lab.log(host);
         assert!(!log.contains("did not stop"), "{log}");
     }
 }
@@ -186,9 +186,9 @@ fn an_unreadable_program_runs_and_a_pipe_has_no_limit_of_size() {
     let running = start(&lab, ONLY_AT_HOME);
     for (step, answer) in [("0", "node2"), ("1", "node2"), ("2", "ulimit -f")] {
         await_step(&lab, step);
-        wait_for("the answer", || {
+        wait_until("the answer", || {
             let ran = lab.sh("node1", "migrate job:away node2");
-            (if step == "2" { ran.stderr } else { ran.stdout }).contains(answer).then_some(())
+            (if step == "2" { ran.stderr } else { ran.stdout }).contains(answer)
         });
         go_on(&lab, step);
     }

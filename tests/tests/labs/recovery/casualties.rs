@@ -1,8 +1,8 @@
 //! Kills single processes of a job during its moves. The job must notice no more than their ends.
 
-use crate::steps::{await_step, expect_at, go_on, start};
+use crate::steps::{await_step, expect_at, go_on, move_at, start};
 use std::fs;
-use systest::lab::wait_for;
+use systest::lab::wait_until;
 use systest::setting;
 
 const NODES: [&str; 3] = ["node1", "node2", "node3"];
@@ -33,11 +33,11 @@ fn a_parent_hears_of_each_kill_and_of_nothing_else() {
         killer.end();
     }
     lab.put("end", "");
-    wait_for("its end", || (!job.runs()).then_some(()));
+    wait_until("its end", || !job.runs());
     assert!(job.end().status == 0 && said().trim().parse().is_ok_and(|ends: u32| ends > 0), "{}", said());
     for node in NODES {
         let look = "ps -eo comm,args | grep -E '^(casualty|bystander|parent|mos-witness)|[s]hepherd ho'";
-        wait_for("the ends of all", || lab.sh(node, look).stdout.is_empty().then_some(()));
+        wait_until("the ends of all", || lab.sh(node, look).stdout.is_empty());
     }
 }
 
@@ -59,9 +59,7 @@ fn late_pages_that_die_with_a_process_end_only_that_one() {
     for (from, to) in [("node1", "node2"), ("node2", "node3"), ("node2", "node1")] {
         lab.sh("node1", "rm -f /srv/jobs/*; mosctl policy set migration_bandwidth=0").ok();
         let running = start(&lab, TWO);
-        expect_at(&lab, "0", "node1");
-        lab.migrate("away", from);
-        go_on(&lab, "0");
+        move_at(&lab, "0", "node1", from);
         expect_at(&lab, "1", from);
         lab.until("node1", "pgrep -x casualty");
         lab.sh("node1", "mosctl policy set migration_bandwidth=3000000").ok();

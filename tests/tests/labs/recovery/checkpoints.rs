@@ -1,7 +1,7 @@
 //! Checkpoints of jobs, and what a job finds when it starts again. `fault_matrix` has the faults.
 
 use serde_json::Value;
-use systest::lab::{Lab, Running, wait_for};
+use systest::lab::{Lab, Running, wait_for, wait_until};
 use systest::memory::Limit;
 use systest::{skip, worker};
 
@@ -16,6 +16,14 @@ fn lab(nodes: u32) -> Lab {
 fn start(lab: &Lab, script: &str) -> Running {
     lab.put("script", format!("cd /srv/w\n{script}"));
     lab.start_as(&lab.user(), "node1", "exec bash /srv/script")
+}
+
+/// [`start`], and then a move of the script's job to node 2.
+fn start_away(lab: &Lab, job: &str, script: &str) -> Running {
+    let running = start(lab, script);
+    lab.await_job("node1", job);
+    lab.migrate(job, "node2");
+    running
 }
 
 fn as_user(lab: &Lab, script: &str) -> systest::lab::Ran {
@@ -126,9 +134,7 @@ fn a_job_whose_first_process_is_killed_at_a_checkpoint_starts_again_with_it() {
     require_labs!();
     let lab = lab(2);
     let parent = r#"perl -e 'system "until test -e go; do sleep 0.1; done"; print "whole"'"#;
-    let job = start(&lab, &format!("mosrun -J j -A 100ms -C c {parent}"));
-    lab.await_job("node1", "j");
-    lab.migrate("j", "node2");
+    let job = start_away(&lab, "j", &format!("mosrun -J j -A 100ms -C c {parent}"));
     wait_for("a checkpoint away", || (listed(&lab).last()?["node"] == "node2").then_some(()));
     // The host has the order for a checkpoint at the death, and home reads of both at once.
     let (host, home) = ("-f '[s]hepherd host'", "-f '[s]hepherd home'");
@@ -136,7 +142,7 @@ fn a_job_whose_first_process_is_killed_at_a_checkpoint_starts_again_with_it() {
     lab.sh("node1", &format!("pkill -STOP {home}")).ok();
     lab.sh("node2", &format!("pkill -9 -x perl; sleep 0.1; pkill -CONT {host}; sleep 0.3")).ok();
     lab.sh("node1", &format!("pkill -CONT {home}")).ok();
-    wait_for("the restart", || lab.sh("node1", "mosctl history").ok().contains("restarted").then_some(()));
+    lab.await_restart();
     as_user(&lab, "touch go").ok();
     assert_eq!(job.end().ok(), "whole");
 }
@@ -160,9 +166,9 @@ fn a_job_whose_child_is_killed_for_lack_of_memory_starts_again_and_its_neighbour
     lab.until("node2", is_hit_first);
     wait_for("a checkpoint away", || (listed(&lab).last()?["node"] == "node2").then_some(()));
     limit.exhaust();
-    wait_for("the restart", || lab.sh("node1", "mosctl history").ok().contains("restarted").then_some(()));
+    lab.await_restart();
     as_user(&lab, "mosctl checkpoint job:calm").ok();
-    assert_eq!(lab.job("node1", "calm").expect("it runs")["node"], "node2");
+    assert_eq!(lab.place("calm"), "node2");
     // Processes that end soon after a kill are taken for its victims.
     lab.migrate("calm", "node1");
     as_user(&lab, "touch go").ok();
@@ -202,9 +208,7 @@ fn files_without_a_name_that_a_job_has_made_away_are_in_its_checkpoint() {
     require_labs!();
     let lab = lab(2);
     lab.put("nameless.py", NAMELESS);
-    let job = start(&lab, "mosrun -J n -A 1h -C c python3 /srv/nameless.py </dev/null");
-    lab.await_job("node1", "n");
-    lab.migrate("n", "node2");
+    let job = start_away(&lab, "n", "mosrun -J n -A 1h -C c python3 /srv/nameless.py </dev/null");
     as_user(&lab, "touch go").ok();
     lab.await_file("w/made");
     as_user(&lab, "mosctl checkpoint job:n && touch end").ok();
@@ -233,9 +237,7 @@ fn a_job_that_has_put_a_file_into_an_epoll_away_goes_on_by_hand() {
     require_labs!();
     let lab = lab(2);
     lab.put("polls.py", POLLS_A_FILE);
-    let job = start(&lab, "mosrun -J p -A 1h -C c python3 /srv/polls.py </dev/null");
-    lab.await_job("node1", "p");
-    lab.migrate("p", "node2");
+    let job = start_away(&lab, "p", "mosrun -J p -A 1h -C c python3 /srv/polls.py </dev/null");
     as_user(&lab, "touch go").ok();
     lab.await_file("w/made");
     as_user(&lab, "mosctl checkpoint job:p && mosctl kill -s KILL job:p").ok();
@@ -356,7 +358,7 @@ fn a_job_that_has_left_home_in_a_removed_folder_starts_again() {
     let job = start(&lab, &format!("mosrun -J g -A 1h -C c bash -c '{script}' >out"));
     lab.await_file("w/left");
     lab.migrate("g", "node2");
-    wait_for("the checkpoint of the move", || (!listed(&lab).is_empty()).then_some(()));
+    wait_until("the checkpoint of the move", || !listed(&lab).is_empty());
     lab.verb("kill", &["node2"]).ok();
     as_user(&lab, "touch end").ok();
     let ran = job.end();
@@ -381,9 +383,7 @@ fn change_files_until(fault: fn(&Lab)) {
     lab.migrate("c", "node3");
     as_user(&lab, "rm go; echo other >> common").ok();
     fault(&lab);
-    wait_for("the history to have it", || {
-        lab.sh("node1", "mosctl history").stdout.contains("restarted").then_some(())
-    });
+    lab.await_restart();
     let is_locked = "flock -n guard true || echo flock; python3 -c 'import os; os.lockf(os.open(\"own\", 2), os.F_TEST, 0)'";
     let ran = as_user(&lab, is_locked);
     assert_eq!((ran.stdout.as_str(), ran.status), ("flock\n", 1));
@@ -398,7 +398,7 @@ fn change_files_until(fault: fn(&Lab)) {
     let notes: Vec<&str> = ran.stderr.lines().filter(|line| line.contains("note:")).collect();
     assert!(matches!(notes[..], [only] if only.contains("/srv/w/common")), "{}", ran.stderr);
     let left = || lab.sh("node1", "pgrep -x mosstandby; pgrep -f '[s]hepherd watcher'").stdout;
-    wait_for("standby and watcher to be gone", || left().is_empty().then_some(()));
+    wait_until("standby and watcher to be gone", || left().is_empty());
 }
 
 /// Moves a file away and makes another one when there is a file `go`, and then waits for a file `end`. A word waits in
@@ -459,7 +459,7 @@ fn no_user_gets_memory_that_is_kept_from_him_and_never_means_never() {
     lab.sh("node1", &format!("mosctl checkpoint {pid} --to /srv/d")).ok();
     lab.await_job("node1", "n");
     lab.migrate("n", "node2");
-    wait_for("a checkpoint away", || listed(&lab).iter().any(|one| one["node"] == "node2").then_some(()));
+    wait_until("a checkpoint away", || listed(&lab).iter().any(|one| one["node"] == "node2"));
     lab.verb("kill", &["node2"]).ok();
     let ran = job.end();
     assert!(ran.stdout == "121\n" && ran.stderr.contains("mosrun -R /srv/w/c/n-node1-"), "{ran:?}");
@@ -473,10 +473,8 @@ fn a_checkpoint_under_way_does_not_block_a_move() {
     let _job =
         start(&lab, "mosrun -J j -A 200ms -C c sh -c 'for n in $(seq 40); do sleep 1000 & done; wait'");
     lab.await_job("node1", "j");
-    wait_for("a checkpoint of all", || {
-        let has_all =
-            lab.srv("node1", "w/c").exists() && listed(&lab).iter().any(|one| one["processes"] == 41);
-        has_all.then_some(())
+    wait_until("a checkpoint of all", || {
+        lab.srv("node1", "w/c").exists() && listed(&lab).iter().any(|one| one["processes"] == 41)
     });
     let said = lab.sh("node1", "for n in $(seq 40); do migrate --explain job:j node2; done 2>&1").ok();
     assert!(!said.contains("traced"), "{said}");

@@ -3,28 +3,18 @@
 //!
 //! `CUTS=N` makes N cuts instead of a few, and `CUTS_SEED=N` makes other ones.
 
+use rand::rngs::SmallRng;
+use rand::{RngExt, SeedableRng};
 use std::fs;
 use std::io::Write;
 use std::time::{Duration, Instant};
-use systest::lab::wait_for;
+use systest::lab::{wait_for, wait_until};
 use systest::setting;
 
 /// A job that writes a line a step into a file at home, reads another file there, changes its memory by a rule, and
 /// counts queued signals. Its output at the end shows if a second copy ran, if a page was lost, or if a call was made
 /// twice.
 const STEADY: &str = include_str!("../../../programs/recovery/cuts/steady.py");
-
-/// A generator of random numbers; the same seed gives the same cuts (xorshift64*).
-struct Dice(u64);
-
-impl Dice {
-    fn below(&mut self, n: u64) -> u64 {
-        self.0 ^= self.0 >> 12;
-        self.0 ^= self.0 << 25;
-        self.0 ^= self.0 >> 27;
-        (self.0.wrapping_mul(0x2545_f491_4f6c_dd1d) >> 32) % n
-    }
-}
 
 #[test]
 fn short_cuts_at_any_moment_do_no_harm() {
@@ -35,16 +25,16 @@ fn short_cuts_at_any_moment_do_no_harm() {
     let pid = lab.await_job("node1", "s");
     lab.await_file("ready");
     lab.migrate("s", "node2");
-    let mut dice = Dice(setting("CUTS_SEED", 1) | 1 << 40);
+    let mut dice = SmallRng::seed_from_u64(setting("CUTS_SEED", 1));
     let mut signals = 0;
     for n in 0..setting("CUTS", 4) {
-        let to = ["node1", "node2", "node3"][dice.below(3) as usize];
-        let how = ["", "--post-copy", "--no-post-copy"][dice.below(3) as usize];
+        let to = ["node1", "node2", "node3"][dice.random_range(0..3)];
+        let how = ["", "--post-copy", "--no-post-copy"][dice.random_range(0..3)];
         let moves = n % 4 > 0;
         let moving = moves.then(|| lab.start("node1", &format!("migrate {how} job:s {to}")));
-        std::thread::sleep(Duration::from_millis(dice.below(1500)));
-        let cut = ["node1", "node2", "node3"][dice.below(3) as usize];
-        let lasts = Duration::from_millis(1000 + dice.below(8000));
+        std::thread::sleep(Duration::from_millis(dice.random_range(0..1500)));
+        let cut = ["node1", "node2", "node3"][dice.random_range(0..3)];
+        let lasts = Duration::from_millis(dice.random_range(1000..9000));
         println!("{n}: to {to} {how} ({moves}), {cut} is cut off for {lasts:?}");
         lab.verb("partition", &[cut]).ok();
         std::thread::sleep(lasts / 2);
@@ -79,7 +69,7 @@ fn a_cut_is_a_pause_that_no_program_notices() {
     let job = lab.start("node1", "exec mosrun -J f python3 /srv/family.py </srv/in");
     let mut input = fs::File::create(lab.srv("node1", "in")).expect("opens");
     let count = || lab.processes("node1").iter().filter(|process| process["job"] == "f").count();
-    wait_for("both processes", || (count() == 2).then_some(()));
+    wait_until("both processes", || count() == 2);
     lab.migrate("f", "node2");
     let used = || {
         lab.sh("node2", "for pid in $(pgrep -f '[f]amily.py'); do cat /proc/$pid/task/*/schedstat; done").ok()
@@ -90,11 +80,11 @@ fn a_cut_is_a_pause_that_no_program_notices() {
         let begun = Instant::now();
         lab.verb("partition", &["node2"]).ok();
         writeln!(input, "{seconds}").expect("written");
-        wait_for("home to tell of the cut", || (state() == "cut off").then_some(()));
-        wait_for("all threads to stand", || {
+        wait_until("home to tell of the cut", || state() == "cut off");
+        wait_until("all threads to stand", || {
             let before = used();
             std::thread::sleep(Duration::from_millis(500));
-            (used() == before).then_some(())
+            used() == before
         });
         if restarts {
             lab.sh("node2", KILL_DAEMON).ok();
@@ -103,7 +93,7 @@ fn a_cut_is_a_pause_that_no_program_notices() {
         std::thread::sleep(Duration::from_secs(seconds).saturating_sub(begun.elapsed()));
         let paused = used();
         lab.verb("heal", &[]).ok();
-        wait_for("it to go on", || (state() != "cut off" && used() != paused).then_some(()));
+        wait_until("it to go on", || state() != "cut off" && used() != paused);
     }
     writeln!(input, "end").expect("written");
     drop(input);
@@ -130,19 +120,17 @@ fn a_job_that_ends_in_a_cut_keeps_its_status_and_its_last_bytes() {
 #[test]
 fn a_cut_beyond_the_patience_ends_a_guest_and_the_user_learns_why() {
     let lab = lab!(2);
-    let job = lab.start("node1", "mosrun -J l --patience 4s sleep 1000; echo $?");
-    lab.await_job("node1", "l");
-    lab.migrate("l", "node2");
+    let job = lab.start_away("l", "mosrun -J l --patience 4s sleep 1000; echo $?");
     lab.verb("partition", &["node2"]).ok();
     let ran = job.end();
     assert_eq!(ran.stdout, "121\n");
     assert!(["(sleep)", "node2", "next:"].iter().all(|word| ran.stderr.contains(word)), "{}", ran.stderr);
     wait_for("mosps to say so", || (lab.job("node1", "l")?["state"] == "lost").then_some(()));
-    wait_for("the history to have it", || {
+    wait_until("the history to have it", || {
         let said = lab.sh("node1", "mosctl history").stdout;
-        said.lines().any(|line| line.contains("lost") && line.contains("node2")).then_some(())
+        said.lines().any(|line| line.contains("lost") && line.contains("node2"))
     });
-    assert!(lab.verb("logs", &["node1"]).stdout.contains("node node2, where it ran, was lost"));
+    assert!(lab.log("node1").contains("node node2, where it ran, was lost"));
     // The host that was cut off has ended the guest too.
     lab.await_gone(&["node2"], "sleep 1000");
 }
@@ -155,9 +143,7 @@ fn a_guest_that_forks_comes_home_without_daemons() {
     const FORKS: &str = "while [ ! -e /srv/go ]; do :; done; /bin/echo child; echo $?";
     for node in ["node1", "node2"] {
         let lab = still_lab!(2);
-        let job = lab.start("node1", &format!("mosrun -J f sh -c '{FORKS}'"));
-        lab.await_job("node1", "f");
-        lab.migrate("f", "node2");
+        let job = lab.start_away("f", &format!("mosrun -J f sh -c '{FORKS}'"));
         lab.sh(node, KILL_DAEMON).ok();
         lab.put("go", "");
         assert_eq!(job.end().ok(), "child\n0\n", "without the daemon of {node}");
@@ -168,18 +154,16 @@ fn a_guest_that_forks_comes_home_without_daemons() {
 #[test]
 fn a_move_is_called_off() {
     // At this rate, 64 MiB that cannot be compressed take half a minute.
-    let lab = lab!(2, "--bandwidth", "16mbit", "--cpus-per-node", "0");
-    lab.sh("node1", "mosctl policy set balance=off").ok();
-    let job = lab.start("node1", "exec mosrun -J c moslab __victim 64 random --tick 2000 > /srv/out");
-    lab.await_job("node1", "c");
+    let lab = still_lab!(2, "--bandwidth", "16mbit");
+    let job = lab.start_job("c", "exec mosrun -J c moslab __victim 64 random --tick 2000 > /srv/out");
     let says = |word: &str| fs::read_to_string(lab.srv("node1", "out")).is_ok_and(|said| said.contains(word));
-    wait_for("the victim to be at work", || says("ready").then_some(()));
+    wait_until("the victim to be at work", || says("ready"));
     let interrupted =
         lab.sh("node1", "timeout --foreground -s INT 3 migrate --no-post-copy job:c node2; echo $?");
     let late = lab.sh("node1", "migrate --no-post-copy --timeout 3s job:c node2; echo $?");
     for (ran, why) in [(interrupted, "called off"), (late, "time given")] {
         assert!(ran.stderr.contains(why) && ran.stderr.contains("runs on where it was"), "{}", ran.stderr);
-        assert_eq!(lab.job("node1", "c").expect("it goes on")["node"], "node1");
+        assert_eq!(lab.place("c"), "node1");
     }
     // A committed move is not called off.
     let moved = lab.sh("node1", "migrate --post-copy --timeout 15s job:c node2");
@@ -214,9 +198,7 @@ fn a_guest_that_holds_a_folder_ends_with_its_shepherd() {
     lab.sh("node1", "mkdir /srv/names; touch /srv/names/there").ok();
     let looks = "import os, time\nn = 0\nwhile True:\n    n += 1\n    if n < 1000: time.sleep(0.01)\n    os.path.exists('/srv/names/there')\n    os.path.exists(f'/srv/names/{n}')\n";
     lab.put("looks.py", looks);
-    let _job = lab.start("node1", "mosrun -J looks python3 /srv/looks.py");
-    lab.await_job("node1", "looks");
-    lab.migrate("looks", "node2");
+    let _job = lab.start_away("looks", "mosrun -J looks python3 /srv/looks.py");
     // Home watches a folder again when it has been left alone for a while.
     std::thread::sleep(Duration::from_secs(12));
     lab.sh("node1", "touch /srv/names/new; pkill -STOP -f '[s]hepherd home'").ok();

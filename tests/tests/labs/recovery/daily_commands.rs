@@ -1,6 +1,6 @@
 //! The commands of every day keep their word, and a restore is exact or refused.
 
-use systest::lab::{Lab, wait_for};
+use systest::lab::Lab;
 
 fn run(lab: &Lab, node: &str, script: &str) -> String {
     lab.put("script", format!("cd /srv/w\n{script}"));
@@ -14,9 +14,7 @@ fn a_short_command_runs_on_the_named_node_or_not_at_all() {
         mosctl drain node2 >/dev/null; mosrun --on node2 touch ran 2>/dev/null; echo $?; ls"#;
     assert_eq!(run(&lab, "node1", script), "125\n");
     for (job, node) in [("a", "node2"), ("b", "node3")] {
-        wait_for(job, || {
-            lab.sh("node1", &format!("mosctl jobs {job} --json")).ok().contains(node).then_some(())
-        });
+        lab.until("node1", &format!("mosctl jobs {job} --json | grep {node}"));
     }
 }
 
@@ -55,9 +53,7 @@ fn jobs_of_a_crashed_home_are_lost_and_keep_their_numbers() {
 fn a_pipeline_that_loses_its_producer_ends_as_a_whole() {
     let lab = still_lab!(2);
     let job = lab.start("node1", "cd /srv; mosrun -J p --patience 3s sh -c '(echo half; exec sleep 600) | sort >sorted; touch finished'");
-    let producer = wait_for("the producer", || {
-        Some(lab.sh("node1", "pgrep -x sleep").stdout).filter(|pid| !pid.is_empty())
-    });
+    let producer = lab.until("node1", "pgrep -x sleep");
     lab.await_job("node1", "p");
     lab.sh("node1", &format!("migrate {} node2", producer.trim())).ok();
     lab.verb("kill", &["node2"]).ok();

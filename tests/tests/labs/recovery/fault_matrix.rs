@@ -6,7 +6,7 @@
 use std::fs;
 use std::time::Duration;
 use systest::build::program;
-use systest::lab::{Lab, wait_for};
+use systest::lab::{Lab, wait_for, wait_until};
 use systest::memory::Limit;
 use systest::setting;
 
@@ -157,13 +157,13 @@ fn all_have_checkpoints(lab: &Lab, names: &[&str]) -> bool {
 }
 
 fn all_run_on(lab: &Lab, names: &[&str], node: &str) {
-    wait_for(&format!("all jobs to run on {node}"), || {
+    wait_until(&format!("all jobs to run on {node}"), || {
         let all = lab.processes("node1");
         let is_there = |name: &&str| {
             let mut own = all.iter().filter(|one| one["job"] == *name).peekable();
             own.peek().is_some() && own.all(|one| one["node"] == node && one["state"] != "cut off")
         };
-        names.iter().all(is_there).then_some(())
+        names.iter().all(is_there)
     });
 }
 
@@ -192,16 +192,14 @@ fn meet(fault: Fault, round: u64) {
         lab.await_job("node1", name);
         lab.migrate(name, "node2");
     }
-    wait_for("checkpoints away", || all_have_checkpoints(&lab, names).then_some(()));
+    wait_until("checkpoints away", || all_have_checkpoints(&lab, names));
     // The fault comes at another moment between two checkpoints in each round.
     std::thread::sleep(Duration::from_millis(round * 379 % 1000));
     let fate = fault.happen(&lab, limit.as_ref());
     match fate {
         Fate::StayAway => all_run_on(&lab, names, "node2"),
         Fate::ComeHome | Fate::StartAgain => all_run_on(&lab, names, "node1"),
-        Fate::GoOnByHand => {
-            wait_for("the guests to end", || (lab.sh("node2", "pgrep -x perl").status == 1).then_some(()))
-        }
+        Fate::GoOnByHand => wait_until("the guests to end", || lab.sh("node2", "pgrep -x perl").status == 1),
     }
     lab.verb("heal", &[]).ok();
     lab.sh("node1", "touch /srv/w/go").ok();
@@ -232,13 +230,13 @@ fn nothing_is_left(lab: &Lab, fault: Fault) {
             lab.sh(node, "pgrep -f '[s]hepherd (ho|guest|relay)|[p]erl lines|[m]os-witness|[m]osstandby'")
                 .stdout
         };
-        wait_for(&format!("all to end on {node}"), || left().is_empty().then_some(()));
+        wait_until(&format!("all to end on {node}"), || left().is_empty());
     }
     // The jobs have gone on with their files, but parts and journals must be whole.
     let said = lab.sh("node1", "mosctl checkpoints verify /srv/c 2>&1 | grep '\\.part\\|\\.journal'; mosctl checkpoints rm /srv/c >/dev/null");
     assert_eq!(said.stdout + &said.stderr, "");
     // The watcher outlives a job by a moment, and then removes its own journal.
-    wait_for("the folders to go", || lab.sh("node1", "ls -A /srv/c").ok().is_empty().then_some(()));
+    wait_until("the folders to go", || lab.sh("node1", "ls -A /srv/c").ok().is_empty());
 }
 
 #[test]

@@ -2,7 +2,7 @@
 //! must work.
 
 use crate::steps;
-use systest::lab::{Lab, report, wait_for};
+use systest::lab::{Lab, report, wait_until};
 use systest::{skip, worker};
 
 const MIB: u32 = 192;
@@ -82,11 +82,9 @@ fn homes_shepherd_is_killed_while_the_job_is_away() {
     let pid = lab.await_job("node1", "away");
     lab.migrate("away", "node2");
     let deputies = "touch /srv/go; pgrep -cxf 'sleep 1000'";
-    wait_for("their deputies", || (lab.sh("node1", deputies).stdout == "2\n").then_some(()));
+    wait_until("their deputies", || lab.sh("node1", deputies).stdout == "2\n");
     lab.sh("node1", &format!("pkill -9 -f '[s]hepherd home.*--pid {pid} '")).ok();
-    wait_for("the daemon to notice", || {
-        lab.verb("logs", &["node1"]).stdout.contains("shepherd has died").then_some(())
-    });
+    lab.await_log("shepherd has died");
     let refused = lab.sh("node1", &format!("migrate {pid} home")).stderr;
     assert!(refused.contains("its shepherd has died"), "{refused}");
     // The guest cannot outlive home's shepherd, and nobody must wait for a guest that is gone.
@@ -107,8 +105,7 @@ fn all_of_migd_is_killed_while_the_host_looks_at_a_guests_descriptors() {
     // On this file system every close(2) of a descriptor's copy is a question to home.
     let _served = lab.start("node1", "cd /srv && mkdir plain bound && exec bindfs -f plain bound");
     lab.until("node1", "grep /srv/bound /proc/mounts");
-    let job = lab.start("node1", "mosrun -J j python3 /srv/asks.py; echo $?");
-    lab.await_job("node1", "j");
+    let job = lab.start_job("j", "mosrun -J j python3 /srv/asks.py; echo $?");
     lab.until("node1", "migrate job:j node2");
     lab.put("go", b"");
     lab.await_file("asks");
@@ -116,9 +113,7 @@ fn all_of_migd_is_killed_while_the_host_looks_at_a_guests_descriptors() {
     // The guard goes first, so that it has no time to act.
     lab.sh("node2", "kill -9 $(pgrep -f '[s]hepherd guest-init' | head -1) $(pgrep -f '[s]hepherd host')")
         .ok();
-    wait_for("the shepherd's end", || {
-        (!lab.sh("node2", "ps -eLo comm").stdout.contains("supervisor")).then_some(())
-    });
+    wait_until("the shepherd's end", || !lab.sh("node2", "ps -eLo comm").stdout.contains("supervisor"));
     lab.sh("node1", "kill -CONT $(pgrep -f '[s]hepherd home')").ok();
     assert_eq!(job.end().ok(), "121\n");
 }
@@ -132,12 +127,9 @@ fn in_post_copy(lab: &Lab, from: &str, to: &str, during: impl FnOnce(i64)) {
         lab.migrate("w", from);
     }
     let moving = lab.start("node1", &format!("migrate --post-copy job:w {to}"));
-    wait_for("it to run there", || {
-        let runs = match to {
-            "node1" => job_runs(lab, pid),
-            _ => lab.sh(to, "ps -eo stat,args").stdout.contains("worker.py"),
-        };
-        runs.then_some(())
+    wait_until("it to run there", || match to {
+        "node1" => job_runs(lab, pid),
+        _ => lab.sh(to, "ps -eo stat,args").stdout.contains("worker.py"),
     });
     std::thread::sleep(std::time::Duration::from_millis(800));
     during(pid);
@@ -150,9 +142,8 @@ fn in_post_copy(lab: &Lab, from: &str, to: &str, during: impl FnOnce(i64)) {
 }
 
 fn the_next_job_moves(lab: &Lab) {
-    let job = lab.start("node1", "mosrun -J next sh -c 'until rm /srv/moved; do sleep 0.1; done'; echo $?");
-    lab.await_job("node1", "next");
-    lab.migrate("next", "node2");
+    let job =
+        lab.start_away("next", "mosrun -J next sh -c 'until rm /srv/moved; do sleep 0.1; done'; echo $?");
     lab.put("moved", "");
     assert_eq!(job.end().ok(), "0\n");
 }
@@ -195,7 +186,7 @@ fn a_job_forks_while_memory_still_comes_home() {
     lab.await_file("ready");
     lab.migrate("f", "node2");
     let moving = lab.start("node1", "migrate --post-copy --json job:f home");
-    wait_for("it to run at home", || job_runs(&lab, pid).then_some(()));
+    wait_until("it to run at home", || job_runs(&lab, pid));
     lab.put("go", b"");
     assert_eq!(job.end().ok(), "0 True\n");
     let report = report(&moving.end().ok());

@@ -5,7 +5,7 @@
 use std::fs;
 use std::time::{Duration, Instant};
 use systest::build::binaries;
-use systest::lab::{Lab, wait_for};
+use systest::lab::{Lab, wait_until};
 
 /// MiB that have come to node 2 in the first round, the second one and the freeze. The victim has 16 MiB and writes to
 /// all of it in each round: only the first 4 MiB are sent before they are written to again, and the freeze has all.
@@ -32,7 +32,7 @@ fn fails(lab: &Lab, pid: i64, mib: u64, during: impl FnOnce()) -> String {
     let moved = moving.end();
     assert_ne!(moved.status, 0, "the move cannot have succeeded: {}", moved.stdout);
     assert!(moved.stderr.contains("why:") && moved.stderr.contains("next:"), "{}", moved.stderr);
-    assert_eq!(lab.job("node1", "w").expect("the job goes on")["node"], "node1", "it is at its source");
+    assert_eq!(lab.place("w"), "node1", "it is at its source");
     let status = lab.sh("node1", &format!("cat /proc/{pid}/status")).ok();
     assert!(status.contains("TracerPid:\t0\n") && !status.contains("State:\tT"), "{status}");
     moved.stderr
@@ -91,10 +91,9 @@ fn a_fault_in_any_round_leaves_the_job_at_its_source() {
 fn a_round_may_take_long() {
     let lab = lab!(2, "--cpus-per-node", "0");
     lab.sh("node1", "mosctl policy set balance=off && mosctl policy set keep_memory_ms=0").ok();
-    let job = lab.start("node1", "exec mosrun -J w moslab __victim 24 random --tick 2000 > /srv/out");
-    lab.await_job("node1", "w");
+    let job = lab.start_job("w", "exec mosrun -J w moslab __victim 24 random --tick 2000 > /srv/out");
     let says = |word: &str| fs::read_to_string(lab.srv("node1", "out")).is_ok_and(|said| said.contains(word));
-    wait_for("the victim to be at work", || says("ready").then_some(()));
+    wait_until("the victim to be at work", || says("ready"));
     lab.migrate("w", "node2");
     // 24 MiB take 25 s at this rate: longer than any step of a move may take.
     lab.sh("node1", "mosctl policy set migration_bandwidth=1000000").ok();
@@ -114,8 +113,7 @@ const SCRIBBLER: &str = include_str!("../../../programs/recovery/rounds/scribble
 fn of_what_is_sent_again_only_changes_go_over_the_link() {
     let lab = still_lab!(2, "--bandwidth", "400mbit");
     lab.put("scribbler.py", SCRIBBLER);
-    let job = lab.start("node1", "cd /srv && exec mosrun -J w python3 scribbler.py");
-    lab.await_job("node1", "w");
+    let job = lab.start_job("w", "cd /srv && exec mosrun -J w python3 scribbler.py");
     lab.await_file("ready");
     for to in ["node2", "home"] {
         let report = lab.migrate_report("w", &format!("{to} --no-post-copy"));

@@ -4,7 +4,7 @@ use serde_json::Value;
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
 use std::process::Command;
-use systest::lab::{Lab, Ran, Running, wait_for};
+use systest::lab::{Lab, Ran, Running, wait_for, wait_until};
 use systest::skip;
 
 /// Counts into a file until there is a file `end`. Each line names the node that has written it. An argument is a number of
@@ -48,9 +48,7 @@ impl Site {
         site.server = Some(site.lab.start("node3", &serve));
         let make =
             "import urllib.request as r; r.urlopen(r.Request('http://127.0.0.1:9000/jobs', method='PUT'))";
-        wait_for("the bucket", || {
-            (site.lab.sh("node3", &format!("python3 -c \"{make}\"")).status == 0).then_some(())
-        });
+        wait_until("the bucket", || site.lab.sh("node3", &format!("python3 -c \"{make}\"")).status == 0);
         Some(site)
     }
 
@@ -86,7 +84,7 @@ impl Site {
     /// Ends the counter, and checks that it has each number once. Returns the nodes that have written, in their order.
     fn end_count(&self, node: &str) -> Vec<String> {
         self.sh(node, "touch end").ok();
-        wait_for("its end", || (self.lab.sh(node, "pgrep -x perl").status == 1).then_some(()));
+        wait_until("its end", || self.lab.sh(node, "pgrep -x perl").status == 1);
         let mut nodes = Vec::new();
         for (at, line) in self.count().lines().enumerate() {
             let (number, node) = line.split_once(' ').expect("two words");
@@ -109,10 +107,10 @@ impl Site {
     /// Kills the first successor when it has checkpoints of its own. Returns the last node, when the job runs there.
     fn outlive(&self, successor: &str, place: &str) -> &'static str {
         let is_late = |one: &Value| one["node"] == successor && one["number"].as_u64() >= Some(10);
-        wait_for("the successor's checkpoints", || self.listed(place).iter().any(is_late).then_some(()));
+        wait_until("the successor's checkpoints", || self.listed(place).iter().any(is_late));
         self.lab.verb("kill", &[successor]).ok();
         let last = if successor == "node2" { "node3" } else { "node2" };
-        wait_for("the second successor", || self.count().trim_end().ends_with(last).then_some(()));
+        wait_until("the second successor", || self.count().trim_end().ends_with(last));
         last
     }
 
@@ -172,8 +170,8 @@ fn one_node_takes_over_the_job_of_a_dead_home_but_not_of_one_that_is_only_cut_of
     let _job = site.start_anywhere("c");
     site.lab.verb("partition", &["node1"]).ok();
     let looks = |node: &str| site.lab.sh(node, "pgrep -f '[s]helf inherit'").status == 0;
-    wait_for("a look at the lease", || looks("node2").then_some(()));
-    wait_for("the end of that look", || (!looks("node2")).then_some(()));
+    wait_until("a look at the lease", || looks("node2"));
+    wait_until("the end of that look", || !looks("node2"));
     assert_eq!(site.sh("node2", "ls c/*/heir 2>/dev/null; pgrep -x perl").stdout, "");
     site.lab.verb("kill", &["node1"]).ok();
     let successor = site.await_successor();
@@ -196,11 +194,9 @@ fn a_successor_takes_back_the_names_that_the_job_has_changed_away() {
     // A home tells its wills every two seconds.
     site.sh("node1", "mosctl checkpoint job:mover && sleep 5 && touch go").ok();
     let moved = || fs::read_to_string(site.shared.path().join("b")).unwrap_or_default();
-    wait_for("the changes", || (moved() == "old\nnode1\n").then_some(()));
+    wait_until("the changes", || moved() == "old\nnode1\n");
     site.lab.verb("kill", &["node1"]).ok();
-    wait_for("the same changes by a successor", || {
-        ["old\nnode2\n", "old\nnode3\n"].contains(&&*moved()).then_some(())
-    });
+    wait_until("the same changes by a successor", || ["old\nnode2\n", "old\nnode3\n"].contains(&&*moved()));
 }
 
 #[test]
@@ -214,8 +210,8 @@ fn a_home_that_cannot_reach_the_bucket_stops_its_job_and_ends_it_when_another_ha
     site.lab.verb("heal", &[]).ok();
     let ran = job.end();
     assert!(ran.status == 137 && ran.stderr.contains(&format!("has gone on at {successor}")), "{ran:?}");
-    wait_for("the successor's checkpoints", || {
-        site.listed("s3://jobs").iter().any(|one| one["node"] == *successor).then_some(())
+    wait_until("the successor's checkpoints", || {
+        site.listed("s3://jobs").iter().any(|one| one["node"] == *successor)
     });
     assert_eq!(site.end_count(&successor), ["node1", &successor]);
 }

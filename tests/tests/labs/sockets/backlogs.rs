@@ -19,7 +19,7 @@ fn a_busy_server_comes_home_with_the_clients_that_it_has_not_accepted() {
     go_on(&lab, "rehearsed");
     pass_at(&lab, "full", "node2");
     await_step(&lab, "deferred");
-    systest::lab::wait_for("a refusal for the silent client", || is_refused().then_some(()));
+    systest::lab::wait_until("a refusal for the silent client", is_refused);
     go_on(&lab, "deferred");
     running.end().ok();
 }

@@ -1,8 +1,8 @@
 //! Tests jobs that are clients of other machines, and of programs at home.
 
-use crate::steps::{await_step, children, expect_at, go_on, pass_at, start, tour};
+use crate::steps::{await_step, children, expect_at, go_on, move_at, pass_at, start, tour};
 use std::fs;
-use systest::lab::{Lab, Running, wait_for};
+use systest::lab::{Lab, Running, wait_for, wait_until};
 use systest::setting;
 use systest::skip;
 
@@ -17,7 +17,7 @@ fn serve(lab: &Lab, node: &str) -> (Running, String) {
     let names =
         format!("cd /srv; umask 22; echo nameserver {address} >names; mount --bind names /etc/resolv.conf");
     lab.sh("node1", &names).ok();
-    wait_for("the servers", || lab.srv(node, "serves").exists().then_some(()));
+    wait_until("the servers", || lab.srv(node, "serves").exists());
     (servers, address.into())
 }
 
@@ -60,7 +60,7 @@ fn hear_talks(lab: &Lab, mut running: Running) -> Running {
     let counts = || ["holds", "connects", "asks"].map(count);
     let before = counts();
     let has_gone_on = || counts().iter().zip(before).all(|(now, before)| *now > before + 1);
-    wait_for("further messages", || (has_gone_on() || !running.runs()).then_some(()));
+    wait_until("further messages", || has_gone_on() || !running.runs());
     assert!(running.runs(), "{:?}", running.end());
     running
 }
@@ -95,7 +95,7 @@ fn connections_outlast_a_cut_and_end_with_a_lost_host() {
     let running = hear_talks(&lab, running);
     lab.verb("kill", &["node2"]).ok();
     assert_eq!(running.end().status, 121);
-    wait_for("no connection", || owners_of_connections(&lab).is_empty().then_some(()));
+    wait_until("no connection", || owners_of_connections(&lab).is_empty());
 }
 
 /// The user of each open connection from node1 to the echo server.
@@ -112,9 +112,7 @@ fn a_socket_with_other_uses_is_connected_at_home() {
     let (_servers, address) = serve(&lab, "node3");
     let running = start_client(&lab, &address, ENTANGLED);
     for step in ["0", "1"] {
-        expect_at(&lab, step, "node1");
-        lab.migrate("away", "node2");
-        go_on(&lab, step);
+        move_at(&lab, step, "node1", "node2");
     }
     pass_at(&lab, "end", "node1");
     assert_eq!(running.end().ok(), "True 0\nTrue 1\n");
@@ -154,9 +152,7 @@ fn a_firewall_knows_the_user_of_each_socket() {
     }
     let running = start(&lab, &format!("sys.argv.append('{address}'){KEPT_IN}"));
     for (step, at, to) in [("0", "node1", "node2"), ("1", "node1", "node2"), ("2", "node2", "home")] {
-        expect_at(&lab, step, at);
-        lab.migrate("away", to);
-        go_on(&lab, step);
+        move_at(&lab, step, at, to);
     }
     assert_eq!(running.end().ok(), format!("{}\n", libc::ECONNREFUSED).repeat(5));
 }
@@ -172,10 +168,10 @@ fn a_connection_is_its_users_is_in_no_checkpoint_and_ends_with_its_job() {
     expect_at(&lab, "2", "node3");
     let refused = lab.sh("node1", "mosctl checkpoint job:away --to /srv/jobs/saved");
     assert!(refused.status != 0 && refused.stderr.contains("has a connection"), "{refused:?}");
-    wait_for("one connection", || (owners_of_connections(&lab) == user).then_some(()));
+    wait_until("one connection", || owners_of_connections(&lab) == user);
     lab.sh("node1", "mosctl kill job:away").ok();
     running.end();
-    wait_for("no connection", || owners_of_connections(&lab).is_empty().then_some(()));
+    wait_until("no connection", || owners_of_connections(&lab).is_empty());
 }
 
 const SIGNALLED: &str = r#"
@@ -214,7 +210,7 @@ fn a_job_moves_while_it_waits_for_a_connection() {
     let lab = still_lab!(3);
     let (_servers, address) = serve(&lab, "node3");
     let _server = lab.start("node3", &format!("exec python3 -c \"{LATE_SERVER}\""));
-    wait_for("a full queue", || lab.srv("node3", "full").exists().then_some(()));
+    wait_until("a full queue", || lab.srv("node3", "full").exists());
     let running = start_client(&lab, &address, WAITS_TO_CONNECT);
     tour(&lab, &["node2"]);
     await_step(&lab, "connects");
@@ -239,9 +235,7 @@ fn a_server_at_home_takes_a_client_of_its_unix_socket_for_what_it_is() {
     for (step, at, to) in
         [("0", "node1", "node2"), ("1", "node1", "node2"), ("2", "node2", "home"), ("3", "node1", "node3")]
     {
-        expect_at(&lab, step, at);
-        lab.migrate("away", to);
-        go_on(&lab, step);
+        move_at(&lab, step, at, to);
     }
     pass_at(&lab, "away", "node3");
     assert_eq!(running.end().ok(), "True True ECONNREFUSED EPROTOTYPE EACCES\nTrue\nEACCES\n");
@@ -282,9 +276,7 @@ fn real_clients_stay_away() {
         "node3",
         "cd /srv; head -c 5000000 /dev/urandom >file; exec python3 -m http.server 2>/dev/null",
     );
-    wait_for("the web server", || {
-        lab.sh("node3", "cat /proc/net/tcp*").stdout.contains(":1F40 ").then_some(())
-    });
+    lab.until("node3", "cat /proc/net/tcp* | grep ':1F40 '");
     let running = start_client(&lab, &address, REAL);
     tour(&lab, &["node2"]);
     pass_at(&lab, "end", "node2");
@@ -303,13 +295,12 @@ fn the_balancer_moves_clients_unless_they_talk_all_the_time() {
         )
     };
     let is_away = || lab.job("node1", "away").is_some_and(|job| job["node"] == "node2");
-    let is_refused =
-        || lab.verb("logs", &["node1"]).stdout.contains("talks to other programs by TCP all the time");
+    let is_refused = || lab.log("node1").contains("talks to other programs by TCP all the time");
     for (work, is_decided) in [(3_000_000, &is_away as &dyn Fn() -> bool), (10_000, &is_refused)] {
         let running = start(&lab, &talk(work));
-        wait_for("a decision", || is_decided().then_some(()));
+        wait_until("a decision", is_decided);
         lab.sh("node1", "mosctl kill job:away").ok();
         running.end();
-        wait_for("its end", || lab.processes("node1").is_empty().then_some(()));
+        wait_until("its end", || lab.processes("node1").is_empty());
     }
 }

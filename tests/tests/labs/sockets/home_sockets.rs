@@ -1,8 +1,8 @@
 //! Tests jobs with sockets that stay at home: streams to other processes, and clients of a system log.
 
-use crate::steps::{WAIT, await_step, children, expect_at, go_on, node_of, pass_at, start, tour};
+use crate::steps::{WAIT, await_step, children, expect_at, go_on, move_at, node_of, pass_at, start, tour};
 use std::fs;
-use systest::lab::{Lab, Running, wait_for};
+use systest::lab::{Lab, Running, wait_until};
 use systest::setting;
 
 /// Starts a job as a service manager does, and prints what comes from it. All must come from the job's user.
@@ -22,9 +22,7 @@ fn a_service_whose_standard_streams_are_sockets_moves() {
     let running = start_service(&lab, "", SERVICE);
     tour(&lab, &["node2", "node3"]);
     pass_at(&lab, "peeks", "node3");
-    expect_at(&lab, "home", "node1");
-    lab.migrate("away", "node3");
-    go_on(&lab, "home");
+    move_at(&lab, "home", "node1", "node3");
     pass_at(&lab, "end", "node3");
     assert_eq!(running.end().ok(), "first away\nchild\nown True\nsecond\n\n");
 }
@@ -98,7 +96,7 @@ fn moves_an_echo(kind: &str) {
         lab.sh("node1", &format!("migrate {worker} {node}")).ok();
         // Twenty messages have each way with each size.
         let wanted = count() + if step == 0 { 21 } else { 1 };
-        wait_for("further messages", || (count() >= wanted).then_some(()));
+        wait_until("further messages", || count() >= wanted);
         assert_eq!(node_of(&lab, worker).as_deref(), Some(node));
     }
     go_on(&lab, "talks");
@@ -132,12 +130,12 @@ fn the_balancer_parts_workers_with_tcp_unless_they_talk_all_the_time() {
     let lab = lab!(2, "--cpus-per-node", "0.2");
     lab.sh("node1", "mkdir -m 777 /srv/jobs").ok();
     let away = || lab.processes("node1").iter().filter(|one| one["node"] == "node2").count();
-    let is_refused = || lab.verb("logs", &["node1"]).stdout.contains("by TCP all the time");
+    let is_refused = || lab.log("node1").contains("by TCP all the time");
     for talks in [0, 1] {
         let running = start(&lab, &format!("talks = {talks}{PAIR}"));
-        wait_for("a decision", || if talks == 0 { away() == 1 } else { is_refused() }.then_some(()));
+        wait_until("a decision", || if talks == 0 { away() == 1 } else { is_refused() });
         lab.sh("node1", "mosctl kill job:away").ok();
         running.end();
-        wait_for("its end", || lab.processes("node1").is_empty().then_some(()));
+        wait_until("its end", || lab.processes("node1").is_empty());
     }
 }

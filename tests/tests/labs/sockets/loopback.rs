@@ -1,8 +1,8 @@
 //! Tests jobs whose processes talk to each other through the loopback device, watch files and each other, and change their
 //! own settings.
 
-use crate::steps::{self, WAIT, await_step, expect_at, go_on};
-use systest::lab::{Lab, wait_for};
+use crate::steps::{self, WAIT, expect_at, move_at};
+use systest::lab::{Lab, wait_until};
 use systest::skip;
 
 /// A server and its clients: made at home and on a host, over IPv4 and IPv6, with connections that are open all the while,
@@ -13,23 +13,12 @@ const SERVERS: &str = include_str!("../../../programs/sockets/loopback/servers.p
 fn servers_and_clients_of_a_job_go_along() {
     let lab = still_lab!(3);
     lab.put("jobs/servers.py", format!("{WAIT}{SERVERS}"));
-    let running = lab.start("node1", "cd /srv/jobs && mosrun -J away python3 servers.py; echo status $?");
-    lab.await_job("node1", "away");
-    let steps = [
-        ("first", "node1", "node2"),
-        ("second", "node2", "home"),
-        ("third", "node1", "node2"),
-        ("fourth", "node2", "node3"),
-    ];
-    for (name, at, to) in steps {
-        await_step(&lab, name);
-        let job = lab.job("node1", "away").expect("it runs");
-        assert_eq!(job["node"], at, "{name}: {job}");
-        lab.migrate("away", to);
-        go_on(&lab, name);
-    }
-    await_step(&lab, "fifth");
-    assert_eq!(lab.job("node1", "away").expect("it runs")["node"], "node3");
+    let running = lab.start_job("away", "cd /srv/jobs && mosrun -J away python3 servers.py; echo status $?");
+    move_at(&lab, "first", "node1", "node2");
+    move_at(&lab, "second", "node2", "home");
+    move_at(&lab, "third", "node1", "node2");
+    move_at(&lab, "fourth", "node2", "node3");
+    expect_at(&lab, "fifth", "node3");
     // Its ports are taken at home, and it comes home for a client there.
     let outsider = "import socket; port = int(open('/srv/jobs/port').read())\n\
                     try: socket.create_server(('127.0.0.1', port)); print('made')\n\
@@ -64,7 +53,7 @@ fn watched_files_are_watched_from_away() {
     tell("away", "mosrun -r node3 sh -c 'echo away >>log'");
     tell("new", "echo new >other");
     tell("more", "echo more >>other");
-    assert_eq!(lab.job("node1", "tail").expect("it runs")["node"], "node2");
+    assert_eq!(lab.place("tail"), "node2");
     lab.migrate("tail", "home");
     tell("end", "echo end >>log");
     lab.sh("node1", &format!("kill {pid}")).ok();
@@ -82,16 +71,10 @@ const PIDFDS: &str = include_str!("../../../programs/sockets/loopback/pidfds.py"
 fn pidfds_are_made_and_go_along() {
     let lab = still_lab!(3);
     lab.put("jobs/pidfds.py", format!("{WAIT}{PIDFDS}"));
-    let running = lab.start("node1", "cd /srv/jobs && mosrun -J away python3 pidfds.py; echo status $?");
-    lab.await_job("node1", "away");
-    for (name, at, to) in
-        [("first", "node1", "node2"), ("second", "node2", "node3"), ("third", "node3", "home")]
-    {
-        await_step(&lab, name);
-        assert_eq!(lab.job("node1", "away").expect("it runs")["node"], at, "{name}");
-        lab.migrate("away", to);
-        go_on(&lab, name);
-    }
+    let running = lab.start_job("away", "cd /srv/jobs && mosrun -J away python3 pidfds.py; echo status $?");
+    move_at(&lab, "first", "node1", "node2");
+    move_at(&lab, "second", "node2", "node3");
+    move_at(&lab, "third", "node3", "home");
     assert_eq!(running.end().ok(), "[] [True] 15\n-9\ngone\nstatus 0\n");
 }
 
@@ -109,12 +92,10 @@ fn the_address_of_a_closed_socket_is_free_for_the_job_and_for_others() {
             == 0
     };
     for (family, at) in [("", r#"("", 7001)"#), ("", r#"("", 7003)"#), ("AF_UNIX", r#""\0only-one""#)] {
-        wait_for(at, || is_free(family, at).then_some(()));
+        wait_until(at, || is_free(family, at));
     }
     assert!(!is_free("", r#"("", 7002)"#));
-    expect_at(&lab, "closed", "node2");
-    lab.migrate("away", "home");
-    go_on(&lab, "closed");
+    move_at(&lab, "closed", "node2", "home");
     running.end().ok();
 }
 

@@ -1,8 +1,8 @@
 //! Tests jobs that ask about the network's devices: they get home's answers.
 
-use crate::steps::{await_step, expect_at, go_on, pass_at, start, tour};
+use crate::steps::{await_step, expect_at, go_on, move_at, pass_at, start, tour};
 use std::fs;
-use systest::lab::{Lab, wait_for};
+use systest::lab::{Lab, wait_until};
 use systest::setting;
 use systest::skip;
 
@@ -46,9 +46,7 @@ print(like_go() == addresses, devices() == wanted, devices() == wanted); wait("e
     let running = start(&lab, &format!("{LISTS}{program}"));
     tour(&lab, &["node2"]);
     pass_at(&lab, "away", "node2");
-    expect_at(&lab, "home", "node1");
-    lab.migrate("away", "node3");
-    go_on(&lab, "home");
+    move_at(&lab, "home", "node1", "node3");
     pass_at(&lab, "end", "node3");
     assert_eq!(running.end().ok(), "True\nTrue True True\n");
 }
@@ -62,9 +60,7 @@ fn each_socket_keeps_a_port_of_its_own() {
     let running = start(&lab, &format!("{LISTS}{program}"));
     let ways = [("node1", "node2"), ("node1", "node2"), ("node2", "node3"), ("node3", "home")];
     for (step, (at, to)) in ways.into_iter().enumerate() {
-        expect_at(&lab, &step.to_string(), at);
-        lab.migrate("away", to);
-        go_on(&lab, &step.to_string());
+        move_at(&lab, &step.to_string(), at, to);
     }
     assert_eq!(running.end().ok(), format!("True\nTrue True\nTrue\n{}\nTrue True\n", libc::EADDRINUSE));
 }
@@ -89,9 +85,7 @@ fn a_program_with_musl_lists_the_devices_of_home() {
     let wanted = lab.sh("node1", "/srv/lists").ok();
     let running = start(&lab, "for step in '01': wait(step); os.system('/srv/lists')\nwait('end')");
     for step in ["0", "1"] {
-        expect_at(&lab, step, "node1");
-        lab.migrate("away", "node2");
-        go_on(&lab, step);
+        move_at(&lab, step, "node1", "node2");
     }
     pass_at(&lab, "end", "node2");
     assert_eq!(running.end().ok(), wanted.repeat(2));
@@ -122,8 +116,8 @@ for name in "abc": threading.Thread(target=asks, args=[name]).start()
         // An unread answer keeps a job where it is for a moment.
         lab.until("node1", &format!("migrate job:away {node}"));
         let before = ["a", "b", "c"].map(|name| (name, count(name)));
-        wait_for("further lists", || {
-            (before.iter().all(|&(name, old)| count(name) > old) || !running.runs()).then_some(())
+        wait_until("further lists", || {
+            before.iter().all(|&(name, old)| count(name) > old) || !running.runs()
         });
         assert!(running.runs(), "{:?}", running.end());
         expect_at(&lab, "client", node);

@@ -1,6 +1,6 @@
 //! Tests jobs whose processes talk to each other through Unix sockets with names.
 
-use crate::steps::{expect_at, go_on, pass_at, start, toured};
+use crate::steps::{move_at, pass_at, start, toured};
 
 /// Makes sockets with every kind of name at each step, and checks all that it has after each move.
 const NAMES: &str = include_str!("../../../programs/sockets/unix_sockets/names.py");
@@ -35,15 +35,10 @@ fn calls_between_a_job_and_others_bring_it_home() {
     };
     let server =
         lab.start("node1", &python(r#"one.bind("theirs"); one.listen(); one.accept()[0].send(b"hello")"#));
-    let leave = |step: usize| {
-        expect_at(&lab, &format!("leave{step}"), "node1");
-        lab.migrate("away", "node2");
-        go_on(&lab, &format!("leave{step}"));
-    };
+    let leave = |step: usize| move_at(&lab, &format!("leave{step}"), "node1", "node2");
     for (step, name) in ["door", "\\0door"].into_iter().enumerate() {
         leave(step);
-        expect_at(&lab, &format!("listens{step}"), "node2");
-        go_on(&lab, &format!("listens{step}"));
+        pass_at(&lab, &format!("listens{step}"), "node2");
         let call = format!(r#"one.connect("{name}"); one.send(b"other"); print(one.recv(20))"#);
         assert_eq!(lab.sh("node1", &python(&call)).ok(), "b'OTHERown'\n");
     }

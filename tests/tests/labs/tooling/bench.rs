@@ -5,7 +5,7 @@ use nix::unistd::Pid;
 use serde_json::Value;
 use std::fs;
 use std::process::Stdio;
-use systest::lab::{Ran, moslab, unique_name, wait_for};
+use systest::lab::{Ran, moslab, unique_name, wait_for, wait_until};
 
 const MEASURES: [&str; 21] = [
     "freeze", "total", "heaps", "revisit", "slowdown", "cpu", "memory", "start", "families", "large", "cc",
@@ -53,7 +53,7 @@ fn a_run_that_is_killed_leaves_nothing() {
         let seed = wait_for("a victim", victim);
         kill(Pid::from_raw(bench.id() as i32), signal).expect("it runs");
         bench.wait().expect("it has ended");
-        wait_for("the end of all", || what_is_left(&[&name, &seed]).is_empty().then_some(()));
+        wait_until("the end of all", || what_is_left(&[&name, &seed]).is_empty());
     }
 }
 

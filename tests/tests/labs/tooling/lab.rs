@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 use std::fs;
 use std::os::unix::process::CommandExt;
 use std::process::{Command, Stdio};
-use systest::lab::{Lab, moslab, unique_name, wait_for};
+use systest::lab::{Lab, Ran, moslab, unique_name, wait_until};
 use systest::skip;
 
 /// Everything that a lab of this name has on the machine at present, in words.
@@ -152,16 +152,15 @@ fn guests_are_held_to_the_share_and_daemons_are_not() {
         return;
     }
     lab.sh("node1", "mosctl policy set balance=off").ok();
-    let running = lab.start("node1", "mosrun -J waits sh -c 'until test -e /srv/go; do sleep 0.05; done'");
-    lab.await_job("node1", "waits");
-    lab.migrate("waits", "node2");
+    let running =
+        lab.start_away("waits", "mosrun -J waits sh -c 'until test -e /srv/go; do sleep 0.05; done'");
     // The brackets keep grep from finding its own command line.
     let groups_of = |words: &str| {
         let files = format!("grep -las '{words}' /proc/[0-9]*/cmdline | sed s/cmdline/cgroup/");
         lab.sh("node2", &format!("cat $({files}) 2>/dev/null")).stdout
     };
     let in_work = || groups_of("[/]srv/go").contains("/node2/work");
-    wait_for("the guest to be in its group", || in_work().then_some(()));
+    wait_until("the guest to be in its group", in_work);
     let daemons = groups_of("[b]in/migd");
     assert!(daemons.contains("/node2/daemon") && !daemons.contains("/work"), "{daemons}");
     lab.put("go", b"");
@@ -222,10 +221,10 @@ fn whatever_dies_the_lab_can_be_cleared() {
     let state: serde_json::Value = serde_json::from_str(&lab.verb("status", &["--json"]).ok()).expect("JSON");
     let keeper = state["keeper"]["pid"].as_i64().expect("a PID") as i32;
     kill(Pid::from_raw(keeper), Signal::SIGKILL).expect("it runs");
-    wait_for("the end of the nodes after their keeper's", || {
-        traces(lab.name()).iter().all(|trace| !trace.starts_with("process")).then_some(())
+    wait_until("the end of the nodes after their keeper's", || {
+        traces(lab.name()).iter().all(|trace| !trace.starts_with("process"))
     });
-    wait_for("the end of the keeper", || (lab.verb("status", &[]).status != 0).then_some(()));
+    wait_until("the end of the keeper", || lab.verb("status", &[]).status != 0);
     assert_ne!(lab.sh("node1", "true").status, 0);
     // `up` of the same name removes the old lab, and works.
     assert!(moslab().args(["up", "-n", "2", "--name", lab.name()]).status().expect("runs").success());
@@ -249,7 +248,7 @@ fn an_up_that_is_killed_leaves_nothing() {
             // The command was faster than the signal. A lab that is up is no leftover.
             assert!(moslab().args(["down", "--name", &name]).status().expect("runs").success());
         }
-        wait_for("the end of what a killed `up` had begun", || traces(&name).is_empty().then_some(()));
+        wait_until("the end of what a killed `up` had begun", || traces(&name).is_empty());
     }
 }
 
@@ -285,7 +284,7 @@ fn names_and_numbers_are_checked() {
         );
     }
     assert_eq!(moslab().args(["nonsense"]).output().expect("runs").status.code(), Some(2));
-    let nobody = Lab::named("nobody-here").verb("status", &[]);
+    let nobody = Ran::of(moslab().args(["status", "--name", "nobody-here"]));
     assert_eq!(nobody.status, 1);
     assert!(nobody.stderr.contains("\n  next: start it with `moslab up --name nobody-here`"), "{nobody:?}");
 }

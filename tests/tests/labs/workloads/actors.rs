@@ -1,5 +1,6 @@
 //! Tests families that make calls of many kinds at random (`actors.py` and its like). Each result must be that of a run that is never moved.
 
+use crate::steps::as_user;
 use std::fs;
 use systest::lab::Lab;
 use systest::setting;
@@ -21,13 +22,9 @@ fn random_calls_of_a_family_have_the_results_that_they_have_at_home() {
     let (first, runs) = (setting("ACTORS_SEED", 1), setting("ACTORS_RUNS", 2));
     let lab = still_lab!(3);
     lab.put("jobs/actors.py", include_str!("../../../programs/workloads/actors/actors.py"));
-    let user = lab.user();
     let mut moves = 0;
     for seed in first..first + runs {
-        let as_user = match seed % 2 {
-            0 => format!("setpriv --reuid {user} --regid $(id -g {user}) --clear-groups"),
-            _ => String::new(),
-        };
+        let as_user = if seed % 2 == 0 { as_user(&lab) } else { String::new() };
         let ran = lab.sh("node1", &format!("seed={seed} steps={STEPS} as_user=\"{as_user}\"; {COMPARE}"));
         moves += ran.stderr.matches("moved").count();
         assert_eq!(ran.ok(), "", "seed {seed}");

@@ -12,7 +12,7 @@ use rand::rngs::SmallRng;
 use rand::{RngExt, SeedableRng};
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
-use systest::lab::{Lab, wait_for};
+use systest::lab::{Lab, wait_until};
 use systest::setting;
 
 /// The programs, which all run at once on node 1. Each reads the files of [`inputs`], and prints one result. `JOB` stands
@@ -199,7 +199,7 @@ fn programs_that_never_rest_stay_what_they_are() {
     let restarts = lab.sh("node1", "mosctl history").ok().matches("restarted").count();
     eprintln!("{all_moves} moves and {restarts} restarts in all");
     for (node, before) in NODES.into_iter().zip(before) {
-        wait_for(&format!("{node} to have only:\n{before}"), || (traces(&lab, node) == before).then_some(()));
+        wait_until(&format!("{node} to have only:\n{before}"), || traces(&lab, node) == before);
         eprint!("{node}: {}", lab.sh(node, DAEMON).ok());
     }
 }

@@ -1,7 +1,7 @@
 //! Tests what scripts, builds and pools do on their host without coming home: files mapped shared, pipes, inotify.
 
-use crate::steps::{expect_at, go_on, pass_at, start, tour, toured};
-use systest::lab::wait_for;
+use crate::steps::{expect_at, go_on, move_at, pass_at, start, tour, toured};
+use systest::lab::wait_until;
 
 /// Semaphores and shared memory are files in `/dev/shm`, with and without a name. A manager has a Unix socket.
 const POOLS: &str = include_str!("../../../programs/workloads/staying/pools.py");
@@ -37,9 +37,7 @@ fn a_second_writer_of_a_mapped_file_brings_the_job_home_first() {
         expect_at(&lab, step, "node2");
         lab.sh("node1", &format!("python3 -c '{add}'")).ok();
         go_on(&lab, step);
-        expect_at(&lab, &format!("{step}-changed"), "node1");
-        lab.migrate("away", "node2");
-        go_on(&lab, &format!("{step}-changed"));
+        move_at(&lab, &format!("{step}-changed"), "node1", "node2");
     }
     // Here the other writer is the first.
     lab.sh(
@@ -78,7 +76,7 @@ fn posix_locks_are_not_let_go_for_a_moment_on_any_way() {
         let mut waiter =
             lab.start("node1", &format!("cd /srv/jobs; python3 -c \"{take}\" && ls {name} locked.on"));
         let is_queued = format!("grep -e \"->.*:$(stat -c %i /srv/jobs/{name}) \" /proc/locks");
-        wait_for(name, || (lab.sh("node1", &is_queued).status == 0 || !waiter.runs()).then_some(()));
+        wait_until(name, || lab.sh("node1", &is_queued).status == 0 || !waiter.runs());
         waiter
     };
     let mut waiters = Vec::from(["private", "copied", "twice", "reopened"].map(wait));
