@@ -2,7 +2,7 @@
 //!
 //! If home's file and the host's have one hash, the host reads its own without asking (`client/local/copies.rs`). A hash is
 //! made in the background when it is first wanted. It counts as long as the file's size and times stay, so only files are
-//! taken whose times show every change (`server/leases/versions.rs`).
+//! taken whose times show every change (`devices/times.rs`).
 //!
 //! Each hash is the target of a symbolic link, which is made and read in one step. The folder has a fixed number of names.
 
@@ -99,7 +99,7 @@ fn make_soon(folder: &'static Path, file: BorrowedFd<'_>) {
 
 fn make(folder: &Path, file: &File) -> Option<()> {
     let state = FileState::of(file.as_fd())?;
-    if state.known(folder).is_some() || !crate::server::leases::versions::shows_changes(file.as_fd()) {
+    if state.known(folder).is_some() || !crate::devices::times::shows_changes(file.as_fd()) {
         return None;
     }
     let hash = blake3::Hasher::new().update_reader(file).ok()?.finalize();

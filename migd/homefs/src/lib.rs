@@ -18,9 +18,9 @@
 //! |---|---|
 //! | `proto/` | FUSE's structures, and the messages between the two sides |
 //! | `lease/` | the rule by which a host may answer without asking home, as a state machine |
+//! | `devices/` | the file systems of a node, and how their times show changes |
 //! | `client/` | a host's side, [`HostView`] |
 //! | `server/` | home's side, [`HomeView`] |
-//! | `streams/` | both sides of pipes, terminals, sockets and semaphores |
 //!
 //! `docs/internals/home-files.md` has the guarantees and the reasons. Locks, and calls that are not about files, have no part here.
 //! The crate starts no connection (see [`Wire`]), knows no node, and never unmounts: the mount belongs to its maker.
@@ -28,11 +28,11 @@
 #![forbid(unsafe_code)]
 
 pub mod client;
+mod devices;
 mod digests;
 mod lease;
 pub mod proto;
 pub mod server;
-mod streams;
 
 use nix::fcntl::{FcntlArg, fcntl};
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
@@ -45,9 +45,9 @@ pub use digests::keep_digests_in;
 pub use linux::fuse_device::handle_of;
 pub use proto::paths::{directory_path, handle_at, inode_path, named_path, removed_path, token_path};
 pub use proto::semaphore::semaphore_at;
+pub use proto::streams::IS_TERMINAL;
 pub use proto::{INODE_BITS, OF_NODE, Wire};
 pub use server::{HandleHold, HandleKind, HomeView, StandIns, is_installed, socket_root};
-pub use streams::terminal_tests::IS_TERMINAL;
 
 /// Raises this process' limit of open descriptors to the hard limit, since the views hold a descriptor for each file
 /// that they know. Returns the limit.

@@ -11,6 +11,7 @@
 //! | `cache/` | all that is kept under leases, here and in the kernel |
 //! | `open_files`, `openings` | the files that the kernel has open, and those that a move is about to open |
 //! | `write_behind`, `page_writes`, `order` | writes that are under way, and what has to wait for them |
+//! | `streams/` | pipes, terminals, sockets and semaphores |
 //! | `local/` | verified contents from this host's disk |
 //! | `hold/`, `threads/` | calls whose result FUSE cannot give: the guest's thread is held, and the result set right |
 //! | `tree`, `places/` | this process' own ways into the mount |
@@ -21,21 +22,22 @@
 //! others. Nothing waits for home or for a guest under a lock.
 
 mod cache;
-pub(crate) mod call;
+mod call;
 mod device;
 mod fuse;
-pub(crate) mod hold;
+mod hold;
 mod hooks;
 mod libraries;
 mod local;
-pub(crate) mod open_files;
+mod open_files;
 mod openings;
 mod ops;
 mod order;
 mod page_writes;
-pub(crate) mod pending;
+mod pending;
 mod places;
 mod replies;
+mod streams;
 mod threads;
 mod tree;
 mod worker;
@@ -47,8 +49,6 @@ pub use self::local::disk_cache::DiskCache;
 pub use self::places::same_file::{is_another_directory, is_another_file};
 pub use self::places::{device_of, forget_directory, place_of, place_of_file, works_in};
 pub use self::write_behind::WRITE_LAG;
-
-pub(crate) use self::ops::transfers::answer_read;
 
 use self::cache::Cache;
 use self::device::Device;
@@ -85,7 +85,7 @@ pub struct HostView {
     threads: threads::Threads,
     tree: Arc<tree::Tree>,
     moved_folders: moved_folders::MovedFolders,
-    pub(crate) streams: crate::streams::client::Streams,
+    pub(crate) streams: streams::Streams,
 }
 
 impl HostView {

@@ -5,6 +5,7 @@ mod messages;
 pub mod paths;
 pub mod semaphore;
 mod stat;
+pub(crate) mod streams;
 
 pub use messages::*;
 pub use stat::*;

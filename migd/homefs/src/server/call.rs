@@ -2,9 +2,9 @@
 
 use super::Shared;
 use super::connections::Connection;
-use super::devices::Found;
 use super::nodes::{Key, Node};
 use super::thread::{Thread, Wait};
+use crate::devices::Found;
 use crate::lease::Lease;
 use crate::proto::fuse::{Answer, InHeader, ROOT_ID, op};
 use crate::proto::{Entry, Fact, Hints, Outcome, Purpose, Reply, Stat, TOKEN_DIR_ID};

@@ -4,10 +4,10 @@
 //! the guest visits. A handle ends when its last open ends, wherever that is; while the owner holds
 //! the table ([`Handles::hold`], during a move) none ends.
 
-use super::devices::{Device, is_nearly_full};
+use crate::devices::{Device, is_nearly_full};
 use crate::proto::fuse::{Answer, fopen};
 use crate::proto::{Opened, Room};
-use crate::streams::server::Stream;
+use crate::server::streams::Stream;
 use checkpoint::deputy::ProgramHold;
 use parking_lot::{Mutex, MutexGuard};
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};

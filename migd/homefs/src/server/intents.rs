@@ -4,7 +4,7 @@
 
 use super::call::Call;
 use super::nodes::Node;
-use crate::server::devices::Found;
+use crate::devices::Found;
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::os::fd::AsFd;

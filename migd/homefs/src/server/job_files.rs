@@ -6,7 +6,7 @@ use super::ops::token_dir;
 use super::{HomeView, Shared, places};
 use crate::proto::paths::token_path;
 use crate::proto::{OF_NODE, semaphore};
-use crate::streams;
+use crate::server::streams;
 use linux::semaphore::Semaphore;
 use nix::errno::Errno;
 use nix::unistd::{Whence, lseek};
@@ -39,7 +39,7 @@ impl HomeView {
         let found = self.shared.devices.find(file.as_fd())?;
         let position = || lseek(&file, 0, Whence::SeekCur);
         let kind = match (kind, found.kind()) {
-            (HandleKind::Stream, _) => Kind::Stream(streams::server::Stream::of(&file, &found)),
+            (HandleKind::Stream, _) => Kind::Stream(streams::Stream::of(&file, &found)),
             (HandleKind::Directory, libc::S_IFDIR) => Kind::Directory(position().ok().into()),
             (HandleKind::Place, libc::S_IFDIR) => Kind::Directory(Default::default()),
             (HandleKind::Regular { shared_position: true }, libc::S_IFREG) => {
@@ -77,7 +77,7 @@ impl HomeView {
         owner: i32,
         person: (u32, u32),
     ) -> Result<usize, Errno> {
-        streams::server::send(&self.shared, socket, data, owner, person)
+        streams::send(&self.shared, socket, data, owner, person)
     }
 
     /// Notes whether the shepherd may have taken signals from its deputies that it has not passed on.

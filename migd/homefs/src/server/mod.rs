@@ -5,8 +5,9 @@
 //! | `work`, `call`, `ops/` | a request from its arrival to its reply, and the operations |
 //! | `leases/` | the watches on which leases rest, and the versions of contents |
 //! | `lost_data` | what follows when a write fails that a guest takes for done |
-//! | `nodes/`, `handles`, `devices`, `connections` | the tables |
+//! | `nodes/`, `handles`, `connections` | the tables |
 //! | `job_files`, `intents`, `positions`, `mapped`, `sockets` | open files that a job takes along |
+//! | `streams/` | pipes, terminals, sockets and semaphores |
 //! | `places`, `moved` | folders that guests hold, and their renames |
 //! | `delegations` | installed files that a host reads from its own disk |
 //! | `journal/` | changes since a checkpoint, which can be taken back |
@@ -19,25 +20,25 @@
 //! `journal` → `leases` → `connections` → `delegations`, `pipe_room` → `nodes` → `fd_cache`. No lock is taken under any of the others, except
 //! for a handle's position, under which its file is read or written. No file is opened for a guest under `leases`.
 
-pub(crate) mod call;
-pub(crate) mod connections;
+mod call;
+mod connections;
 mod delegations;
-pub(crate) mod devices;
-pub(crate) mod handles;
+mod handles;
 mod identity;
 mod intents;
 mod job_files;
-pub(crate) mod journal;
-pub(crate) mod leases;
+mod journal;
+mod leases;
 mod lost_data;
 mod mapped;
 mod moved;
-pub(crate) mod nodes;
+mod nodes;
 mod ops;
 mod places;
 mod positions;
 mod sockets;
-pub(crate) mod thread;
+mod streams;
+mod thread;
 mod work;
 
 pub use self::delegations::is_installed;
@@ -48,16 +49,15 @@ pub use self::sockets::{StandIns, socket_root};
 pub use self::work::Work;
 
 use self::connections::{Connection, Connections};
-use self::devices::Devices;
 use self::handles::Handles;
 use self::identity::Identity;
 use self::leases::Leases;
 use self::nodes::fd_cache::FdCache;
 use self::nodes::{Nodes, removed};
 use self::thread::{Pool, Thread};
+use crate::devices::Devices;
 use crate::proto::fuse::{Answer, Request, op};
 use crate::proto::{self, Purpose, ToHome, ToHost, Wire, paths};
-use crate::streams;
 use checkpoint::series::journal::{FileId, Journal, Undone};
 use linux::proc::status::Status;
 use linux::rights::Rights;
@@ -67,7 +67,7 @@ use nix::fcntl::OFlag;
 use nix::sys::stat::Mode;
 use std::collections::HashSet;
 use std::io;
-use std::os::fd::{AsFd, AsRawFd, OwnedFd};
+use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
 use std::path::PathBuf;
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
@@ -89,7 +89,7 @@ pub(crate) struct Shared {
     pub identity: Identity,
     pub connections: Connections,
     workers: Arc<Pool>,
-    pub streams: streams::server::Streams,
+    pub streams: streams::Streams,
     intents: intents::Intents,
     places: places::Places,
     moves: moved::Moves,
@@ -127,7 +127,7 @@ impl HomeView {
             identity: Identity::new(groups),
             connections: Connections::default(),
             workers: Pool::new("home-fs", WORKERS, BACKLOG),
-            streams: streams::server::Streams::new()?,
+            streams: streams::Streams::new()?,
             intents: Default::default(),
             places: Default::default(),
             moves: moved::Moves::new()?,
@@ -141,7 +141,7 @@ impl HomeView {
         let (view, watched) = (Arc::new(HomeView { shared: Arc::clone(&shared) }), Arc::downgrade(&shared));
         let events = shared.leases.events();
         linux::threads::spawn("home-leases", move || attend(&watched, &events))?;
-        linux::threads::spawn("home-poll", move || streams::server::run_poller(&shared))?;
+        linux::threads::spawn("home-poll", move || streams::run_poller(&shared))?;
         Ok(view)
     }
 
@@ -219,8 +219,7 @@ impl HomeView {
                 let request = Request::parse(payload)?;
                 // The guest has the reply to a write-behind already. The last close of a stream takes less time than a worker's start.
                 let is_due = hints.purpose == Purpose::WriteBehind
-                    || request.header.opcode == op::RELEASE
-                        && streams::server::closes_at_once(shared, request);
+                    || request.header.opcode == op::RELEASE && streams::closes_at_once(shared, request);
                 let work = Work::new(shared, connection, request, hints);
                 if !is_due {
                     return Some(work);
@@ -298,6 +297,16 @@ impl HomeView {
     /// Keeps about `limit` descriptors of nodes open, instead of half of those that the process may have.
     pub fn set_descriptor_limit(&self, limit: usize) {
         self.shared.nodes.fd_cache.set_limit(limit);
+    }
+
+    /// Whether statfs(2) tells process `pid` the same of all folders on this folder's device.
+    pub fn is_uniform(&self, folder: BorrowedFd<'_>, pid: i32) -> bool {
+        self.shared.devices.is_uniform(folder, pid)
+    }
+
+    /// Whether a call for this file may wait for a server.
+    pub fn has_server(&self, file: BorrowedFd<'_>) -> bool {
+        self.shared.devices.has_server(file)
     }
 
     /// Number of nodes' descriptors that are open.

@@ -10,10 +10,10 @@
 //! root, or on a file system that was unmounted.
 
 use super::call::Call;
-use super::devices::Found;
 use super::handles::Kind;
 use super::nodes::{Body, Key, Node};
 use super::{Shared, number};
+use crate::devices::Found;
 use crate::proto::fuse::{Answer, ROOT_ID};
 use crate::proto::paths::Goal;
 use crate::proto::{Entry, Stat};

@@ -7,7 +7,7 @@ use super::thread::{Thread, Wait};
 use super::{Shared, journal, lost_data, sockets};
 use crate::proto::fuse::{Answer, InHeader, Request, op};
 use crate::proto::{Hints, Outcome, Purpose, Reply, ToHost, semaphore};
-use crate::streams;
+use crate::server::streams;
 use linux::rights::assume_own;
 use nix::errno::Errno;
 use std::cell::RefCell;
@@ -33,7 +33,7 @@ impl Work {
         request: Request<'_>,
         hints: Hints,
     ) -> Work {
-        let wait = streams::server::begin_wait(shared, connection.id, request, &hints);
+        let wait = streams::begin_wait(shared, connection.id, request, &hints);
         let (shared, _counted) = (Arc::clone(shared), Arc::clone(&connection.works));
         Work {
             shared,
@@ -142,7 +142,7 @@ impl Call<'_> {
 
     fn dispatch(&mut self, request: Request<'_>) -> Answer<Done> {
         if let Some(handle) = semaphore::handle_of_node(self.header.nodeid) {
-            return streams::semaphores::server::answer(self, handle);
+            return streams::semaphores::answer(self, handle);
         }
         if let Purpose::OpenHandles(handles) = &self.hints.purpose {
             return Ok(Done::Now(files::open_handles(self, handles)));
@@ -175,8 +175,8 @@ impl Call<'_> {
             op::COPY_FILE_RANGE => transfers::copy(self, request.arguments()?).map(bytes),
             op::OPENDIR => directories::open(self, request.arguments()?),
             op::READDIR => directories::read(self, request.arguments()?).map(bytes),
-            op::POLL => streams::server::poll(self, request.arguments()?).map(bytes),
-            op::IOCTL => streams::server::test_terminal(self, request.arguments()?).map(bytes),
+            op::POLL => streams::poll(self, request.arguments()?).map(bytes),
+            op::IOCTL => streams::test_terminal(self, request.arguments()?).map(bytes),
             // Locks are among these: the guest's supervisor has them made at home.
             _ => Err(Errno::ENOSYS),
         }

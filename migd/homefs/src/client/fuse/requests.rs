@@ -3,11 +3,11 @@
 use super::init;
 use crate::client::call::Call;
 use crate::client::ops::{attributes, lists, lookups, opens, transfers};
+use crate::client::streams;
 use crate::client::threads::polls;
 use crate::client::{HostView, order};
 use crate::proto::fuse::{Answer, BatchForgetIn, ForgetOne, Reader, Request, op};
 use crate::proto::{Hints, semaphore};
-use crate::streams;
 use nix::errno::Errno;
 use std::sync::Arc;
 use std::time::Duration;
@@ -57,8 +57,8 @@ fn dispatch(call: &Call<'_>) -> Answer<()> {
         op::FLUSH => opens::flush(call),
         op::RELEASE | op::RELEASEDIR => opens::release(call),
         op::IOCTL => opens::ioctl(call),
-        op::READ if is_semaphore => streams::semaphores::client::access(call),
-        op::READ if stream().is_some() => streams::client::read(call),
+        op::READ if is_semaphore => streams::semaphores::access(call),
+        op::READ if stream().is_some() => streams::read(call),
         op::READ => transfers::read(call),
         op::WRITE => transfers::write(call),
         op::COPY_FILE_RANGE => transfers::copy(call),

@@ -4,11 +4,11 @@ use super::opens::note_use;
 use crate::client::call::Call;
 use crate::client::local::copies::LocalCopy;
 use crate::client::open_files::OpenFile;
+use crate::client::streams;
 use crate::client::threads::{appends, forked_buffers, repeat};
 use crate::client::write_behind::Write;
 use crate::proto::fuse::{Answer, CopyFileRangeIn, InvalInodeOut, NumberOut, Reader, TransferIn, notify};
 use crate::proto::{Hints, Outcome, Purpose};
-use crate::streams;
 use nix::errno::Errno;
 use std::time::Instant;
 use zerocopy::IntoBytes;
@@ -109,7 +109,7 @@ pub fn write(call: &Call<'_>) -> Answer<()> {
     }
     let _reserved =
         if appends && !write.is_write_back() { appends::reserve(call, write.size)? } else { None };
-    let outcome = if file.is_stream() { streams::client::write(call) } else { call.ask(hints) };
+    let outcome = if file.is_stream() { streams::write(call) } else { call.ask(hints) };
     let Outcome::Written(written) = outcome? else { return Err(Errno::EIO) };
     let answer = || _ = call.answer_now(Ok(NumberOut::new(written.size as usize).as_bytes()));
     if write.is_write_back() {

@@ -10,8 +10,8 @@ pub mod removed;
 
 use self::fd_cache::{CachedFd, FdCache};
 use self::known::Known;
-use super::devices::{Device, Found};
 use super::handles::Handle;
+use crate::devices::{Device, Found};
 use crate::proto::TOKEN_DIR_ID;
 use crate::proto::fuse::{Answer, ROOT_ID};
 use crate::proto::paths::Goal;
@@ -83,7 +83,7 @@ impl Node {
     /// The node of a file that was `found`.
     pub fn of_file(id: u64, mut kept: CachedFd, view: u64, found: &Found) -> Node {
         let is_on_full_disk = found.device.changes_only_here
-            && kept.if_open().is_some_and(|file| super::devices::is_nearly_full(file.as_fd()));
+            && kept.if_open().is_some_and(|file| crate::devices::is_nearly_full(file.as_fd()));
         match found.kind() {
             libc::S_IFDIR if is_on_full_disk => kept.anchor_mount(),
             libc::S_IFDIR => {}

@@ -11,7 +11,7 @@ use crate::server::delegations::{Delegation, is_installed};
 use crate::server::handles::{Handle, Kind, Position};
 use crate::server::leases::{lets_everybody, versions};
 use crate::server::nodes::{Body, Node};
-use crate::streams;
+use crate::server::streams;
 use checkpoint::deputy::ProgramHold;
 use linux::file_lock::ReadLease;
 use linux::rights::assume_own;
@@ -60,7 +60,7 @@ pub fn open(call: &mut Call<'_>, open: OpenIn) -> Answer<Done> {
         return Ok(Done::Now(Outcome::Opened(handle.opened())));
     }
     if node.is_stream() {
-        return streams::server::open(call, &node, flags);
+        return streams::open(call, &node, flags);
     }
     // Each start of a program comes home, where it keeps writers away.
     let is_reusable = !open.writes() && !open.executes();

@@ -1,11 +1,11 @@
 //! Look-ups: the one that a request asks for, and those that the host wants with it.
 
 use super::{directories, files, token_dir};
+use crate::devices::Found;
 use crate::lease::Object;
 use crate::proto::fuse::{Answer, ROOT_ID, check_name};
 use crate::proto::{COVERED, Entry, Fact, MOST_ITEMS, MOST_WALKS, Outcome, Purpose, TOKEN_DIR_ID, Walk};
 use crate::server::call::Call;
-use crate::server::devices::Found;
 use crate::server::nodes::Node;
 use crate::server::places;
 use nix::errno::Errno;

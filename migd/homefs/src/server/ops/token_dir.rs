@@ -7,8 +7,8 @@ use crate::server::call::Call;
 use crate::server::handles::{Handle, Kind};
 use crate::server::intents::Intent;
 use crate::server::nodes::{Body, Key, Node};
+use crate::server::streams::semaphores;
 use crate::server::{Shared, places, sockets};
-use crate::streams::semaphores;
 use linux::rights::assume_own;
 use nix::errno::Errno;
 use std::cmp::Reverse;
@@ -55,7 +55,7 @@ pub fn enter_handle(call: &Call<'_>, handle: &Arc<Handle>) -> Answer<Entry> {
     match handle.kind {
         Kind::Regular(_) => call.enter_file(&handle.file),
         Kind::Semaphore(_) => {
-            Ok(Entry { node: semaphore::node_of(handle.id), stat: semaphores::server::stat(call, handle)? })
+            Ok(Entry { node: semaphore::node_of(handle.id), stat: semaphores::stat(call, handle)? })
         }
         Kind::Directory(_) | Kind::Stream(_) => {
             let found = call.shared.devices.find(handle.file.as_fd())?;

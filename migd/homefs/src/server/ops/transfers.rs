@@ -7,7 +7,7 @@ use crate::proto::{Hints, Outcome, Purpose, Written};
 use crate::server::Shared;
 use crate::server::call::{Call, Done};
 use crate::server::handles::{Handle, Kind, Position};
-use crate::streams;
+use crate::server::streams;
 use linux::rw_flags;
 use nix::errno::Errno;
 use nix::fcntl::OFlag;
@@ -33,7 +33,7 @@ pub fn read(call: &mut Call<'_>, read: TransferIn) -> Answer<Done> {
         Kind::Stream(_) if !read.is_direct() => return Err(Errno::EINVAL),
         Kind::Stream(_) => {
             let nonblock = handle.is_nonblocking(read.has(libc::O_NONBLOCK));
-            return streams::server::read(call, handle, size, nonblock);
+            return streams::read(call, handle, size, nonblock);
         }
         Kind::Directory(_) => return Err(Errno::EISDIR),
         Kind::Semaphore(_) => return Err(Errno::EBADF),
@@ -66,7 +66,7 @@ pub fn write(call: &mut Call<'_>, request: Request<'_>) -> Answer<Done> {
     let position = match &handle.kind {
         Kind::Stream(_) => {
             let nonblock = handle.is_nonblocking(write.has(libc::O_NONBLOCK));
-            return streams::server::write(call, handle, bytes, nonblock);
+            return streams::write(call, handle, bytes, nonblock);
         }
         Kind::Regular(position) => position,
         Kind::Directory(_) | Kind::Semaphore(_) => return Err(Errno::EBADF),

@@ -6,21 +6,10 @@
 use crate::client::call::Call;
 use crate::proto::Hints;
 use crate::proto::fuse::{Answer, IoctlIn, IoctlOut};
+use crate::proto::streams::length_of;
 use linux::process_vm;
-use linux::terminal_ioctl::{Argument, argument};
 use nix::errno::Errno;
 use zerocopy::IntoBytes;
-
-/// The requests of the C libraries. None of them concerns job control.
-pub const IS_TERMINAL: [libc::Ioctl; 3] = [libc::TCGETS, libc::TCGETS2, libc::TIOCGWINSZ];
-
-/// The length of the result of such a request. `None`: this is another one.
-pub fn length_of(test: &IoctlIn) -> Option<usize> {
-    match argument(test.cmd) {
-        Some(Argument::Out(length)) if IS_TERMINAL.contains(&test.cmd.into()) => Some(length),
-        _ => None,
-    }
-}
 
 /// Answers an IOCTL on a host. Home is asked if the file may be a terminal.
 pub fn answer(call: &Call<'_>, test: IoctlIn) -> Answer<()> {

@@ -3,8 +3,10 @@
 //! The kernel never gets the semaphore's page. Its READ is refused while the thread has a tracer's interrupt pending, so the thread
 //! stops before its instruction, and gets no `SIGBUS` (`fault_signal_pending`, arch/x86/mm/fault.c).
 
-use super::instruction::{self, Instruction};
-use super::sleep;
+mod instruction;
+mod sleep;
+
+use self::instruction::Instruction;
 use crate::client::call::Call;
 use crate::client::hold::{LOOK_AGAIN, is_own_thread, seize, tracer_of};
 use crate::proto::fuse::{Answer, InHeader, Reader, Request};

@@ -4,6 +4,8 @@
 //! root's are shifted apart, and so are those that a server gives twice. A guest that asks is told home's own numbers
 //! ([`Stat`]). The shifted ones are seen in `/proc/PID/maps` only.
 
+pub mod times;
+
 use crate::proto::fuse::{Answer, errno_of};
 use crate::proto::{INODE_BITS, Stat};
 use parking_lot::Mutex;
@@ -249,7 +251,7 @@ fn dev_of(st: &Statx) -> u64 {
     u64::from(st.stx_dev_major) << 32 | u64::from(st.stx_dev_minor)
 }
 
-impl super::HomeView {
+impl Devices {
     /// Whether statfs(2) tells process `pid` the same of all folders on this folder's device. Mounts have flags of their own, and the
     /// folders of a project with a quota have its size.
     pub fn is_uniform(&self, folder: BorrowedFd<'_>, pid: i32) -> bool {
@@ -269,7 +271,7 @@ impl super::HomeView {
             let own = mounts().find(|other| other.0.parse() == Ok(mount))?;
             Some(mounts().all(|other| other.1 != own.1 || other.2 == own.2))
         };
-        self.shared.devices.find(folder).is_ok_and(is_plain) && has_one_kind_of_mount() == Some(true)
+        self.find(folder).is_ok_and(is_plain) && has_one_kind_of_mount() == Some(true)
     }
 
     /// Whether a call for this file may wait for a server.
@@ -280,14 +282,11 @@ impl super::HomeView {
             libc::AT_EMPTY_PATH | libc::AT_STATX_DONT_SYNC,
             MNT_ID_UNIQUE | statx::MASK,
         );
-        let device = st.ok().and_then(|st| {
-            self.shared.devices.state.lock().mounts.get(&(st.stx_mnt_id, dev_of(&st))).copied()
-        });
+        let device =
+            st.ok().and_then(|st| self.state.lock().mounts.get(&(st.stx_mnt_id, dev_of(&st))).copied());
         device.is_none_or(|device| device.has_server())
     }
-}
 
-impl Devices {
     /// Attributes and file system of the open file `fd` (`O_PATH` will do). A file on a mount of migd's own gives
     /// `EACCES`. The mount is not asked for that: it might be waiting for us.
     pub fn find(&self, fd: BorrowedFd<'_>) -> Answer<Found> {

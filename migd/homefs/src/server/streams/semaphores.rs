@@ -5,7 +5,7 @@ use crate::proto::semaphore::{Access, Action};
 use crate::proto::{Outcome, Purpose, Stat};
 use crate::server::call::{Call, Done};
 use crate::server::handles::{Handle, Kind};
-use crate::streams::server::go_on;
+use crate::server::streams::go_on;
 use std::os::fd::AsFd;
 use std::sync::Arc;
 use std::time::Duration;

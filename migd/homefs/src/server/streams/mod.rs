@@ -5,17 +5,23 @@
 //! at home, so its flags are never changed. `RWF_NOWAIT` keeps a call from waiting. Where the kernel does not offer
 //! that (FIFOs, terminals), a second description of the same file does.
 
-use super::job_control::{self, Wants};
-use super::pipe_room::{self, PipeRoom};
-use super::poller::{Poller, Watch};
-use super::{ends, terminal_tests};
+mod ends;
+mod job_control;
+mod pipe_room;
+mod poller;
+pub mod semaphores;
+
+use self::job_control::Wants;
+use self::pipe_room::PipeRoom;
+use self::poller::{Poller, Watch};
+use crate::devices::Found;
 use crate::proto::fuse::{
     Answer, IoctlIn, MAX_WRITE, NumberOut, POLL_SCHEDULE_NOTIFY, PollIn, Request, errno_of, op,
 };
+use crate::proto::streams::length_of;
 use crate::proto::{Hints, Outcome, Purpose, Room, ToHost, Written, encode_dev};
 use crate::server::Shared;
 use crate::server::call::{Call, Done};
-use crate::server::devices::Found;
 use crate::server::handles::{Handle, Kind};
 use crate::server::journal::Pass;
 use crate::server::nodes::{Node, NodeFd};
@@ -52,7 +58,7 @@ const WAITERS: usize = 4096;
 
 /// The streams of a job, and the requests that wait for them.
 pub struct Streams {
-    pub(super) waiters: Arc<Pool>,
+    waiters: Arc<Pool>,
     poller: Arc<Poller>,
     /// The requests that can be interrupted, by connection and number.
     waits: Mutex<HashMap<(u64, u64), Arc<Wait>>>,
@@ -107,7 +113,7 @@ impl Streams {
 /// The state of an open stream.
 #[derive(Default)]
 pub struct Stream {
-    pub(super) watch: Mutex<Watch>,
+    watch: Mutex<Watch>,
     /// Whether calls with `RWF_NOWAIT` work: 0 if none was tried.
     nowait: AtomicU8,
     /// A second open file description that never waits, for streams on which `RWF_NOWAIT` does not work.
@@ -118,9 +124,9 @@ pub struct Stream {
     master: bool,
     is_socket: bool,
     /// Device and inode number, if the stream is a pipe or a FIFO.
-    pub(super) pipe: Option<(u64, u64)>,
+    pipe: Option<(u64, u64)>,
     /// The size that the pipe had before it was enlarged for a write; 0: it was not.
-    pub(super) usual_capacity: AtomicU32,
+    usual_capacity: AtomicU32,
 }
 
 impl Stream {
@@ -211,7 +217,7 @@ fn open_controlling(call: &mut Call<'_>, flags: OFlag) -> Answer<OwnedFd> {
 }
 
 /// Continues a request on a thread that may wait.
-pub(super) fn go_on(
+fn go_on(
     call: &Call<'_>,
     work: impl FnOnce(&mut Call<'_>) -> Answer<Outcome> + Send + 'static,
 ) -> Answer<Done> {
@@ -478,7 +484,7 @@ pub fn poll(call: &mut Call<'_>, PollIn { fh, kh: kernel, flags, events }: PollI
 
 /// Makes a request by which a guest asks whether a stream is a terminal. The answer has the bytes of its result.
 pub fn test_terminal(call: &mut Call<'_>, test: IoctlIn) -> Answer<()> {
-    terminal_tests::length_of(&test).ok_or(Errno::ENOTTY)?;
+    length_of(&test).ok_or(Errno::ENOTTY)?;
     let handle = call.shared.handles.get(test.fh)?;
     handle.stream().ok_or(Errno::ENOTTY)?;
     call.assume()?;

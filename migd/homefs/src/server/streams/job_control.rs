@@ -3,9 +3,9 @@
 //! The kernel checks the *calling* process, which at home is the shepherd, outside of the job's
 //! session; so the check is made here, with the deputy's place in its session.
 
-use std::fs;
 use std::os::fd::BorrowedFd;
 
+use linux::proc::status::Stat;
 use nix::sys::signal::{Signal, kill};
 use nix::sys::termios::{LocalFlags, tcgetattr};
 use nix::unistd::Pid;
@@ -77,15 +77,8 @@ struct Place {
 
 impl Place {
     fn of(pid: i32) -> Option<Place> {
-        let stat = fs::read(format!("/proc/{pid}/stat")).ok()?;
-        // The name, in parentheses, may hold anything; what follows the last one does not.
-        let end = stat.iter().rposition(|b| *b == b')')?;
-        let text = std::str::from_utf8(stat.get(end + 1..)?).ok()?;
-        let mut words = text.split_ascii_whitespace().skip(2);
-        let group = words.next()?.parse().ok()?;
-        let _session: i32 = words.next()?.parse().ok()?;
-        let terminal: u32 = words.next()?.parse::<i32>().ok()? as u32;
-        let foreground = words.next()?.parse().ok()?;
-        Some(Place { group, terminal: u64::from(terminal), foreground })
+        let stat = Stat::read(pid).ok()?;
+        let field = |n| stat.field(n)?.parse::<i32>().ok();
+        Some(Place { group: field(5)?, terminal: u64::from(field(7)? as u32), foreground: field(8)? })
     }
 }

@@ -4,18 +4,14 @@
 //! for complete. A deputy sleeps, except from the sending of a signal until the shepherd has taken that, and for work of the
 //! shepherd's. So the end waits until each deputy has been seen asleep while the shepherd holds no signal.
 
-use crate::client::HostView;
-use crate::client::hold::is_stopped_by_others;
+use crate::proto::streams::{LONGEST, LOOK_EVERY};
 use crate::server::call::Call;
 use parking_lot::Mutex;
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::time::{Duration, Instant};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Instant;
 
 use linux::proc::status::Stat;
 
-/// Longest wait of an end.
-const LONGEST: Duration = Duration::from_millis(500);
-const LOOK_EVERY: Duration = Duration::from_micros(200);
 /// The field of `/proc/PID/stat` with the state.
 const STATE: usize = 3;
 
@@ -47,36 +43,6 @@ pub(super) fn await_signals(call: &Call<'_>) {
         awake.retain(|pid| are_held() || is_awake(pid) || are_held());
         if awake.is_empty() || begun.elapsed() > LONGEST {
             return sleepless().extend(awake.into_iter().filter(is_awake));
-        }
-        std::thread::sleep(LOOK_EVERY);
-    }
-}
-
-/// The number of signals from home that the guests of a host have yet to get.
-#[derive(Default)]
-pub struct PendingSignals(AtomicUsize);
-
-impl PendingSignals {
-    pub fn comes(&self) {
-        self.0.fetch_add(1, Ordering::SeqCst);
-    }
-
-    pub fn is_passed(&self) {
-        let _ = self.0.fetch_update(Ordering::SeqCst, Ordering::SeqCst, |count| count.checked_sub(1));
-    }
-
-    pub fn is_any(&self) -> bool {
-        self.0.load(Ordering::SeqCst) > 0
-    }
-}
-
-/// Waits on the host until a thread cannot run on without its signals. The freeze in which guests get a signal may be waiting for this
-/// very read, so the wait has a limit.
-pub(super) fn await_passed(view: &HostView, tid: i32) {
-    let (begun, signals) = (Instant::now(), &view.streams.signals);
-    while signals.is_any() && !is_stopped_by_others(tid, true) {
-        if begun.elapsed() > 2 * LONGEST {
-            signals.0.store(0, Ordering::SeqCst);
         }
         std::thread::sleep(LOOK_EVERY);
     }
