@@ -84,9 +84,7 @@ fn carry_out(view: &HomeView, file: BorrowedFd<'_>, request: SocketRequest) -> R
 }
 
 fn has_error(file: BorrowedFd<'_>) -> bool {
-    let mut asked = [PollFd::new(file, PollFlags::empty())];
-    poll(&mut asked, PollTimeout::ZERO).is_ok()
-        && asked[0].revents().is_some_and(|all| all.contains(PollFlags::POLLERR))
+    linux::fd::events_now(file, 0).is_ok_and(|all| all & libc::POLLERR as u16 != 0)
 }
 
 /// Carries out a request for a socket of rtnetlink(7).

@@ -5,7 +5,7 @@
 
 use crate::requests::{AddressRequest, Name, Question};
 use checkpoint::image::{FileKind, ProcessImage};
-use linux::fd::{pidfd_getfd, pidfd_open};
+use linux::fd::copy_of;
 use linux::{socket, socket_address as address};
 use machine::process::info_of;
 use nix::errno::Errno;
@@ -49,9 +49,7 @@ impl OwnAddresses {
             };
             for fd in files.fds.iter().filter(|fd| is_socket(fd.file)) {
                 // Home holds the address of a socket that cannot be looked at until the job is back.
-                let _ = pidfd_open(pid)
-                    .and_then(|it| pidfd_getfd(it.as_fd(), fd.fd))
-                    .and_then(|it| all.bring(it.as_fd()));
+                let _ = copy_of(pid, fd.fd).and_then(|it| all.bring(it.as_fd()));
             }
         }
     }

@@ -9,7 +9,7 @@
 use crate::control::{HomeEvent, HostEvent};
 use api::MAX_LINE;
 use linux::next_pid;
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use std::collections::{BTreeMap, VecDeque};
@@ -76,6 +76,7 @@ impl ControlEvent for HostEvent {
     }
 }
 
+#[derive(Default)]
 struct State {
     daemon: Option<UnixStream>,
     connections: u64,
@@ -91,10 +92,6 @@ pub struct ControlServer<E> {
     event: std::marker::PhantomData<fn(E)>,
 }
 
-fn lock(state: &Mutex<State>) -> MutexGuard<'_, State> {
-    state.lock()
-}
-
 impl<E: ControlEvent> ControlServer<E> {
     /// Listens at `path`, and replaces whatever lies there. Every order that comes is handed to `order`, from
     /// a thread of this server's own.
@@ -108,13 +105,7 @@ impl<E: ControlEvent> ControlServer<E> {
         }
         let listener = UnixListener::bind(path)?;
         fs::set_permissions(path, fs::Permissions::from_mode(0o600))?;
-        let state = Arc::new(Mutex::new(State {
-            daemon: None,
-            connections: 0,
-            hung_up: 0,
-            latest: BTreeMap::new(),
-            backlog: VecDeque::new(),
-        }));
+        let state = Arc::<Mutex<State>>::default();
         let shared = Arc::clone(&state);
         let order = Arc::new(Mutex::new(order));
         let listen = move || {
@@ -128,12 +119,12 @@ impl<E: ControlEvent> ControlServer<E> {
                 let (shared, order) = (Arc::clone(&shared), Arc::clone(&order));
                 let serve = move || {
                     read_orders(reader, |read| {
-                        let state = lock(&shared);
+                        let state = shared.lock();
                         if number > state.hung_up {
                             (order.lock())(read);
                         }
                     });
-                    let mut state = lock(&shared);
+                    let mut state = shared.lock();
                     if state.connections == number {
                         state.daemon = None;
                     }
@@ -156,7 +147,7 @@ impl<E: ControlEvent> ControlServer<E> {
                 return false;
             }
         };
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock();
         if let Keep::Latest(name) = event.keep() {
             state.latest.insert(name, line.clone());
         }
@@ -172,7 +163,7 @@ impl<E: ControlEvent> ControlServer<E> {
 
     /// Ends the daemon's connection, and forgets all events. No further order comes by that connection.
     pub fn hang_up(&self) {
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock();
         state.daemon.take().inspect(|daemon| _ = daemon.shutdown(Shutdown::Both));
         state.hung_up = state.connections;
         state.latest.clear();
@@ -181,7 +172,7 @@ impl<E: ControlEvent> ControlServer<E> {
 
     /// Ends the sending side: the daemon reads what was sent, then the end.
     pub fn flush(&self) {
-        if let Some(daemon) = &lock(&self.state).daemon {
+        if let Some(daemon) = &self.state.lock().daemon {
             let _ = daemon.shutdown(Shutdown::Write);
         }
     }
@@ -203,7 +194,7 @@ impl State {
 fn welcome(shared: &Mutex<State>, stream: UnixStream) -> Option<(UnixStream, u64)> {
     let reader = stream.try_clone().ok()?;
     stream.set_write_timeout(Some(WRITE_LIMIT)).ok()?;
-    let mut state = lock(shared);
+    let mut state = shared.lock();
     if let Some(old) = state.daemon.replace(stream) {
         let _ = old.shutdown(Shutdown::Both);
     }
@@ -245,14 +236,10 @@ mod tests {
 
     fn lines(stream: &UnixStream, count: usize) -> Vec<String> {
         stream.set_read_timeout(Some(Duration::from_secs(5))).expect("set");
-        let mut reader = BufReader::new(stream);
-        (0..count)
-            .map(|_| {
-                let mut line = String::new();
-                reader.read_line(&mut line).expect("a line");
-                line
-            })
-            .collect()
+        let lines: Vec<String> =
+            BufReader::new(stream).lines().take(count).map(|line| line.expect("a line")).collect();
+        assert_eq!(lines.len(), count);
+        lines
     }
 
     #[test]
@@ -265,18 +252,9 @@ mod tests {
         })
         .expect("starts");
         server.send(&HomeEvent::Ready);
-        server.send(&HomeEvent::Moved {
-            id: 1,
-            node: "a".into(),
-            figures: MoveFigures::default(),
-            pids: vec![],
-        });
-        server.send(&HomeEvent::Moved {
-            id: 2,
-            node: "b".into(),
-            figures: MoveFigures::default(),
-            pids: vec![],
-        });
+        for (id, node) in [(1, "a".into()), (2, "b".into())] {
+            server.send(&HomeEvent::Moved { id, node, figures: MoveFigures::default(), pids: vec![] });
+        }
         assert!(!server.send(&HomeEvent::Retreat { reason: "fork".into() }), "nobody listens");
         let (kind, what, why, next) =
             (ErrorKind::Failed, "not moved".into(), "no room".into(), String::new());
@@ -292,7 +270,7 @@ mod tests {
 
         // The newest daemon wins, and is not told again what was heard.
         let second = UnixStream::connect(&path).expect("connects");
-        assert_eq!(lines(&second, 2).len(), 2);
+        lines(&second, 2);
         assert_eq!(first.read(&mut [0; 64]).expect("the end"), 0);
         server.send(&HomeEvent::Gone { how: Fate::Home, detail: String::new() });
         server.flush();

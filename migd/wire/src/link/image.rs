@@ -5,7 +5,7 @@ use super::outgoing::ALIVE_EVERY;
 use super::{Channel, Link};
 use crate::shared_memory::SharedAhead;
 use checkpoint::inspect::files;
-use parking_lot::{Condvar, Mutex};
+use parking_lot::{Condvar, Mutex, MutexGuard};
 use std::cell::Cell;
 use std::collections::VecDeque;
 use std::io::{self, Read, Write};
@@ -64,25 +64,23 @@ impl Credits {
         self.changed.notify_all();
     }
 
-    /// Waits up to `limit` until the peer has placed a round. Returns whether it has.
-    fn await_placed(&self, epoch: u64, round: u32, limit: Duration) -> io::Result<bool> {
+    /// Waits up to `limit` until `is_so`. Returns the locked state if it is so, and an error if the transfer has ended.
+    fn await_state(
+        &self,
+        limit: Duration,
+        is_so: impl Fn(&CreditState) -> bool,
+    ) -> io::Result<Option<MutexGuard<'_, CreditState>>> {
         let mut state = self.state.lock();
-        let early = |state: &mut CreditState| !state.ended && state.placed < (epoch, round);
-        self.changed.wait_while_for(&mut state, early, limit);
+        self.changed.wait_while_for(&mut state, |state| !state.ended && !is_so(state), limit);
         match state.ended {
             true => Err(io::Error::new(io::ErrorKind::BrokenPipe, "the transfer was given up")),
-            false => Ok(state.placed >= (epoch, round)),
+            false => Ok(is_so(&state).then_some(state)),
         }
     }
 
-    /// Waits up to `limit` until at most so many bytes are under way. Returns whether they are.
-    fn await_room(&self, most: usize, limit: Duration) -> io::Result<bool> {
-        let mut state = self.state.lock();
-        self.changed.wait_while_for(&mut state, |state| !state.ended && state.under_way > most, limit);
-        match state.ended {
-            true => Err(io::Error::new(io::ErrorKind::BrokenPipe, "the transfer was given up")),
-            false => Ok(state.under_way <= most),
-        }
+    /// Waits up to `limit` until the peer has placed a round. Returns whether it has.
+    fn await_placed(&self, epoch: u64, round: u32, limit: Duration) -> io::Result<bool> {
+        Ok(self.await_state(limit, |state| state.placed >= (epoch, round))?.is_some())
     }
 
     /// Ends the transfer: everybody who waits gets an error.
@@ -99,15 +97,8 @@ impl Credits {
 
     /// Waits up to `limit` for room, and takes it. Returns whether it has.
     fn take(&self, bytes: usize, limit: Duration) -> io::Result<bool> {
-        let mut state = self.state.lock();
-        let full = |state: &mut CreditState| !state.ended && state.under_way + bytes > IMAGE_WINDOW;
-        self.changed.wait_while_for(&mut state, full, limit);
-        if state.ended {
-            return Err(io::Error::new(io::ErrorKind::BrokenPipe, "the transfer was given up"));
-        }
-        if full(&mut state) {
-            return Ok(false);
-        }
+        let has_room = |state: &CreditState| state.under_way + bytes <= IMAGE_WINDOW;
+        let Some(mut state) = self.await_state(limit, has_room)? else { return Ok(false) };
         state.under_way += bytes;
         Ok(true)
     }
@@ -187,7 +178,7 @@ impl ImageWriter {
 
     /// Waits a moment until at most so many bytes are under way. Returns whether they are.
     pub fn await_room(&self, most: usize) -> io::Result<bool> {
-        self.credits.await_room(most, ATTEND_EVERY)
+        Ok(self.credits.await_state(ATTEND_EVERY, |state| state.under_way <= most)?.is_some())
     }
 
     /// Waits until the peer has placed a round; `attend` is called meanwhile.

@@ -22,7 +22,7 @@ mod readers;
 mod reconnect;
 mod tcp_timeouts;
 #[cfg(test)]
-mod tests;
+pub(crate) mod tests;
 
 pub use byte_stream::RESET_LIMIT;
 pub use image::{Credits, IMAGE_FRAME, ImageQueue, ImageReader, ImageWriter, Pulse, tell_placed};

@@ -29,10 +29,19 @@ fn pair(near: Box<dyn LinkSink>, far: Box<dyn LinkSink>) -> (Link, Link) {
 }
 
 /// Both ends of a new connection.
-fn connection() -> (TcpStream, TcpStream) {
+pub fn connection() -> (TcpStream, TcpStream) {
     let listener = TcpListener::bind("127.0.0.1:0").expect("listens");
     let dialled = TcpStream::connect(listener.local_addr().expect("an address")).expect("connects");
     (dialled, listener.accept().expect("a connection").0)
+}
+
+/// The settings of TLS for both ends, with a new key.
+pub fn configs() -> (Arc<rustls::ClientConfig>, Arc<rustls::ServerConfig>) {
+    let folder = tempfile::tempdir().expect("a folder");
+    let path = folder.path().join("key");
+    cluster_key::create(&path).expect("a key");
+    let key = cluster_key::ClusterKey::load(&path).expect("a key");
+    (key.client_config().expect("a configuration"), key.server_config().expect("a configuration"))
 }
 
 fn pair_on(
@@ -40,12 +49,7 @@ fn pair_on(
     near: Box<dyn LinkSink>,
     far: Box<dyn LinkSink>,
 ) -> (Link, Link) {
-    let folder = tempfile::tempdir().expect("a folder");
-    let path = folder.path().join("key");
-    cluster_key::create(&path).expect("a key");
-    let key = cluster_key::ClusterKey::load(&path).expect("a key");
-    let (client, server) =
-        (key.client_config().expect("a configuration"), key.server_config().expect("a configuration"));
+    let (client, server) = configs();
     let limit = Duration::from_secs(10);
     let accepting = std::thread::spawn(move || Link::accept(accepted, server, limit, far).expect("a link"));
     let name = cluster_key::server_name();

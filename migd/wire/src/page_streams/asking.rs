@@ -100,24 +100,12 @@ pub fn hand_on(asks: &mut TlsStream, answers: TlsStream) -> io::Result<()> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::page_streams::PAGE;
     use crate::page_streams::tls::tests::pair;
 
     #[test]
-    fn what_is_asked_for_comes() {
-        let (dialled, accepted) = pair();
-        comes(dialled, accepted);
-    }
-
-    #[test]
     fn what_is_asked_for_comes_from_another_host() {
-        let ((mut asks, asked), (answers, answering)) = (pair(), pair());
+        let ((mut asks, accepted), (answers, mut dialled)) = (pair(), pair());
         let between = std::thread::spawn(move || hand_on(&mut asks, answers));
-        comes(answering, asked);
-        between.join().expect("ends").expect("an end is no error");
-    }
-
-    fn comes(mut dialled: TlsStream, accepted: TlsStream) {
         let answering = std::thread::spawn(move || {
             answer(&mut dialled, |pid, addr, pages| {
                 pages.push(pid, addr, &[(addr >> 12) as u8; PAGE]);
@@ -132,5 +120,6 @@ mod tests {
         }
         drop(asking);
         answering.join().expect("ends").expect("an end is no error");
+        between.join().expect("ends").expect("an end is no error");
     }
 }

@@ -292,23 +292,12 @@ fn encrypt<Data>(
 #[cfg(test)]
 pub mod tests {
     use super::*;
-    use cluster_key::{self, ClusterKey};
-    use std::net::TcpListener;
+    use crate::link::tests::{configs, connection};
 
     /// Both ends of a connection, the dialling one first.
     pub fn pair() -> (TlsStream, TlsStream) {
-        let folder = tempfile::tempdir().expect("a folder");
-        let path = folder.path().join("key");
-        cluster_key::create(&path).expect("a key");
-        let key = ClusterKey::load(&path).expect("a key");
-        let listener = TcpListener::bind("127.0.0.1:0").expect("listens");
-        let address = listener.local_addr().expect("an address");
-        let server = key.server_config().expect("a configuration");
-        let accepted = std::thread::spawn(move || {
-            TlsStream::accept(listener.accept().expect("a connection").0, server).expect("shakes hands")
-        });
-        let socket = TcpStream::connect(address).expect("connects");
-        let client = key.client_config().expect("a configuration");
+        let ((client, server), (socket, accepted)) = (configs(), connection());
+        let accepted = std::thread::spawn(move || TlsStream::accept(accepted, server).expect("shakes hands"));
         let dialled = TlsStream::connect(socket, client, cluster_key::server_name()).expect("shakes hands");
         (dialled, accepted.join().expect("accepts"))
     }
