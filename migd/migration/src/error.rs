@@ -77,35 +77,28 @@ impl MoveError {
     }
 
     pub fn to_api(&self, pid: i32, to: &str) -> ApiError {
-        let (kind, next, blockers) = match self {
-            MoveError::Blocked(blockers) => (
-                ErrorKind::NotMigratable,
-                format!("{}; it was not stopped", preflight::advice(blockers)),
-                blockers.clone(),
-            ),
+        let blockers = if let MoveError::Blocked(blockers) = self { blockers.clone() } else { Vec::new() };
+        let (kind, next) = match self {
+            MoveError::Blocked(blockers) => {
+                (ErrorKind::NotMigratable, format!("{}; it was not stopped", preflight::advice(blockers)))
+            }
             MoveError::Node(_) => {
-                (ErrorKind::NodeDown, format!("see `mosctl nodes`; is {to} up and reachable?"), Vec::new())
+                (ErrorKind::NodeDown, format!("see `mosctl nodes`; is {to} up and reachable?"))
             }
             _ if self.is_lack_of_room() => {
                 let next = format!("it runs on where it was; free memory on {to}, or choose another node");
-                (ErrorKind::Refused, next, Vec::new())
+                (ErrorKind::Refused, next)
             }
             MoveError::Failed(_) | MoveError::Unsettled => {
-                (ErrorKind::Failed, "it runs on where it was; try again, or see the log".into(), Vec::new())
+                (ErrorKind::Failed, "it runs on where it was; try again, or see the log".into())
             }
-            MoveError::TimeOver => {
-                (ErrorKind::Failed, "it runs on where it was; give it more time".into(), Vec::new())
-            }
-            MoveError::CalledOff => {
-                (ErrorKind::Failed, "nothing: it runs on where it was".into(), Vec::new())
-            }
+            MoveError::TimeOver => (ErrorKind::Failed, "it runs on where it was; give it more time".into()),
+            MoveError::CalledOff => (ErrorKind::Failed, "nothing: it runs on where it was".into()),
             MoveError::Lost(_) => {
-                (ErrorKind::NodeDown, "the process is gone with that node: start it again".into(), Vec::new())
+                (ErrorKind::NodeDown, "the process is gone with that node: start it again".into())
             }
-            MoveError::Ended => (ErrorKind::Failed, "nothing: the process is gone".into(), Vec::new()),
-            MoveError::Destroyed(_) => {
-                (ErrorKind::Failed, "start it anew; the log of migd says more".into(), Vec::new())
-            }
+            MoveError::Ended => (ErrorKind::Failed, "nothing: the process is gone".into()),
+            MoveError::Destroyed(_) => (ErrorKind::Failed, "start it anew; the log of migd says more".into()),
         };
         ApiError {
             kind,

@@ -330,19 +330,15 @@ impl HostLink {
         self.dial_page_streams(epoch, sender).map_err(|error| self.without_page_streams(&error))
     }
 
-    /// Makes the connections like [`HostLink::page_streams`], to a host that has the guests already. `None`: its daemon,
-    /// which takes new connections, is down. A short cut of the network is waited out.
-    pub fn page_streams_if_served(
-        &self,
-        epoch: u64,
-        sender: Sender,
-    ) -> Result<Option<Vec<TlsStream>>, MoveError> {
+    /// Makes the connections like [`HostLink::page_streams`], on which a host sends the pages of its guests. `None`: its
+    /// daemon, which takes new connections, is down. A short cut of the network is waited out.
+    pub fn page_streams_if_served(&self, epoch: u64) -> Result<Option<Vec<TlsStream>>, MoveError> {
         // Each try takes as long as CONNECT_LIMIT. Together they take longer than a cut that is to do no harm.
         const TRIES: u32 = 4;
         use io::ErrorKind::{ConnectionRefused, HostUnreachable, TimedOut, WouldBlock};
         let mut tries = 1;
         loop {
-            match self.dial_page_streams(epoch, sender) {
+            match self.dial_page_streams(epoch, Sender::Host) {
                 Ok(page_streams) => return Ok(Some(page_streams)),
                 Err(error) if error.kind() == ConnectionRefused => return Ok(None),
                 Err(error)
@@ -456,14 +452,7 @@ impl HostLink {
 }
 
 fn parse_token(text: &str) -> Option<[u8; 16]> {
-    let mut token = [0; 16];
-    if text.len() != 32 || !text.is_ascii() {
-        return None;
-    }
-    for (byte, at) in token.iter_mut().zip((0..32).step_by(2)) {
-        *byte = u8::from_str_radix(&text[at..at + 2], 16).ok()?;
-    }
-    Some(token)
+    u128::from_str_radix(text, 16).ok().filter(|_| text.len() == 32).map(u128::to_be_bytes)
 }
 
 #[cfg(test)]

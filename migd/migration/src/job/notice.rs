@@ -101,6 +101,10 @@ mod tests {
         let id = file.metadata().map(|found| (found.dev(), found.ino())).expect("is there");
         let mut child = Command::new("sleep").arg("60").stderr(Stdio::from(file)).spawn().expect("starts");
         let pid = child.id() as i32;
+        // The kernel lets the parent go on before the child has its new name (`begin_new_exec`, fs/exec.c).
+        while linux::proc::read(pid, "comm").expect("it runs") != b"sleep\n" {
+            std::thread::yield_now();
+        }
         assert!(write(pid, None, "x").is_err() && write(pid, Some((id.0, id.1 + 1)), "x").is_err());
         lost(pid, Some(id), "n2 was lost", None);
         child.kill().and_then(|()| child.wait()).expect("ends");

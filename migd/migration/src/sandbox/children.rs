@@ -26,8 +26,7 @@ pub fn children_of(parent: i32) -> HashMap<i32, i32> {
 /// The PID of a process' parent, and its own PID in its own PID namespace.
 fn relations(pid: i32) -> Option<(i32, i32)> {
     let status = Status::read(pid).ok()?;
-    let last = |key: &str| i32::try_from(*status.numbers(key).last()?).ok();
-    Some((last("PPid")?, last("NSpid")?))
+    Some((status.decimal("PPid")? as i32, status.inner_id()?))
 }
 
 #[cfg(test)]
@@ -36,11 +35,7 @@ mod tests {
 
     #[test]
     fn a_child_is_found_by_its_number() {
-        let mut child = std::process::Command::new("sleep").arg("10").spawn().expect("starts");
-        let pid = child.id() as i32;
-        // The test runs in a thread: its process has more than one.
-        assert_eq!(relations(pid), Some((std::process::id() as i32, pid)));
-        child.kill().expect("killed");
-        child.wait().expect("waited");
+        let (parent, pid) = (std::os::unix::process::parent_id() as i32, std::process::id() as i32);
+        assert_eq!(relations(pid), Some((parent, pid)));
     }
 }

@@ -285,7 +285,7 @@ impl<'a> Init<'a> {
                 let set = self.set_up_again(setup);
                 self.answer(set.map(|()| Report::Done))?;
             }
-            Ok(Some(Command::Quit) | None) => return Ok(false),
+            Ok(None) => return Ok(false),
             Err(error) if error.kind() == std::io::ErrorKind::TimedOut => {}
             Err(error) => return Err(error).context("cannot hear the shepherd"),
         }

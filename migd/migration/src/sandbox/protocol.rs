@@ -18,7 +18,7 @@
 //!     I-->>S: Stopped, Continued, Ended (at any time after Spawned)
 //!     S-->>I: Kill
 //!     S-->>I: Vacate (another Setup may follow)
-//!     S->>I: Quit (or the socket closes): everything in the sandbox ends
+//!     S->>I: the socket closes: everything in the sandbox ends
 //! ```
 
 use checkpoint::image::objects::ObjectKey;
@@ -93,9 +93,7 @@ pub enum Command {
         pid: i32,
     },
     /// A child of PID 1 that was not made by PID 1 is a guest.
-    Adopt {
-        pid: i32,
-    },
+    Adopt { pid: i32 },
     /// Open the files of such a guest, which takes them from PID 1.
     Open(FilesImage, Owner),
     /// Open the files that these processes have in common. They exist already, and take their files from PID 1.
@@ -113,13 +111,9 @@ pub enum Command {
     /// Begin to write back mapped files: the guests are built, and write into some.
     WriteBack,
     /// Send a guest a signal by kill(2).
-    Kill {
-        pid: i32,
-        signal: i32,
-    },
+    Kill { pid: i32, signal: i32 },
     /// Home has reserved these numbers.
     Pids(Blocks),
-    Quit,
     /// End all processes but PID 1.
     Vacate,
 }

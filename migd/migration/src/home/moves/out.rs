@@ -229,12 +229,7 @@ impl Phases for Out {
         let deputies = self.images.iter().map(|image| (image.pid, false)).collect();
         let told = self.move_state.tell_target(&self.host, StepKind::Commit { deputies });
         // Progress is reported only after the order was sent, because the process is frozen.
-        home.job.progress(
-            self.move_state.id,
-            "committing",
-            self.move_state.sent.bytes,
-            self.move_state.sent.wire_bytes,
-        );
+        self.move_state.report_commit(home);
         told
     }
 

@@ -5,10 +5,10 @@ use super::{MoveParams, STEP_LIMIT, welcome};
 use crate::error::MoveError;
 use crate::home::Home;
 use crate::home::listen::Parties;
-use crate::job::Place;
 use crate::job::host_link::HostLink;
 use crate::job::record::{self, Record};
 use crate::job::rest::Rest;
+use crate::job::{Place, no_view};
 use crate::resources::system::messages::HomeMachine;
 use crate::resources::terminal::home;
 use crate::transfer::commit::{HomeEvent, Outcome};
@@ -51,9 +51,7 @@ pub fn move_over(
     source.end_relay(&target);
     let result = match outcome {
         Outcome::Moved => {
-            if let Some(view) = &home.job.view {
-                view.disconnect(source.view_connection);
-            }
+            home.job.silence(&source);
             // The source's reports from the freeze are not heard any more.
             target.ask_stops();
             let _ = target.tell(&ToHost::Pids(Blocks::Earlier(home.resources.processes.new_pids.earlier())));
@@ -78,9 +76,7 @@ pub fn move_over(
         }
         Outcome::Failed | Outcome::Lost => {
             target.link.close();
-            if let Some(view) = &home.job.view {
-                view.disconnect(target.view_connection);
-            }
+            home.job.silence(&target);
             let node = source.name.clone();
             let pids = home.job.pids.clone();
             let back = Record { pid: home.job.args.pid, epoch, node, refilling: false, pids, lost: None };
@@ -99,7 +95,7 @@ pub fn move_over(
 }
 
 fn prepare_over(home: &mut Home, node: &TargetNode) -> Result<HostLink, MoveError> {
-    let view = home.job.view.clone().ok_or_else(|| MoveError::Failed("there is no home view".into()))?;
+    let view = home.job.view.clone().ok_or_else(no_view)?;
     home.moves.connections += 1;
     let target =
         HostLink::connect(node, home.moves.connections, &home.moves.key, &view, home.job.inbox.sender())?;
@@ -124,7 +120,7 @@ impl Over<'_> {
         if self.move_state.manner.stop {
             return Ok(());
         }
-        let Some(from) = self.source.page_streams_if_served(self.move_state.epoch, Sender::Host)? else {
+        let Some(from) = self.source.page_streams_if_served(self.move_state.epoch)? else {
             // The daemon there is down. The memory can also move over the links, but only during the freeze.
             let node = &self.source.name;
             tracing::warn!(node, "no connections for pages: the guest stands while its memory moves");
@@ -179,12 +175,7 @@ impl Phases for Over<'_> {
     }
 
     fn commit(&mut self, home: &mut Home) -> Vec<HomeEvent> {
-        home.job.progress(
-            self.move_state.id,
-            "committing",
-            self.move_state.sent.bytes,
-            self.move_state.sent.wire_bytes,
-        );
+        self.move_state.report_commit(home);
         let deputies = match &home.job.place {
             Place::Away(away) => {
                 away.members.iter().map(|member| (member.deputy.pid(), member.forked)).collect()

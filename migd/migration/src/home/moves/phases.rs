@@ -114,6 +114,11 @@ impl MoveState {
         }
     }
 
+    /// Tells the daemon that the move is being committed.
+    pub fn report_commit(&self, home: &Home) {
+        home.job.progress(self.id, "committing", self.sent.bytes, self.sent.wire_bytes);
+    }
+
     /// The step that calls the move off.
     pub fn abort(&self) -> StepKind {
         StepKind::Abort { why: self.why.as_ref().map_or("a dry run".to_string(), ToString::to_string) }

@@ -235,19 +235,8 @@ fn release(host: &mut Host, epoch: u64, process_table: ProcessTable) -> anyhow::
         host.guests.supervisors.push(supervisor);
         // The others are local children here, as they were on their last host.
         if let Some(&forked) = deputies.get(&inside) {
-            let (parent, cpu_ms, is_killed) = (0, 0, false);
-            host.guests.known.push(Guest {
-                pid,
-                inside,
-                pidfd,
-                top,
-                forked,
-                parent,
-                cpu_ms,
-                is_killed,
-                stop,
-                tracking,
-            });
+            let guest = Guest { top, forked, stop, tracking, ..Guest::forked(pid, inside, pidfd) };
+            host.guests.known.push(guest);
         }
     }
     freezing::admit_trackers(&host.guests.supervisors);

@@ -92,12 +92,10 @@ impl Away {
     fn found_through(&mut self, at: usize, group: i32) {
         self.family.insert(group);
         let pid = self.members[at].deputy.pid();
-        let member = self.members.remove(at).with_deputy(|deputy, _| {
-            let (mut tracee, caught) = deputy.freeze()?;
-            if let Err(error) = groups::found(&mut tracee, group) {
+        let member = self.members.remove(at).while_frozen(|tracee, _| {
+            if let Err(error) = groups::found(tracee, group) {
                 tracing::warn!(group, %error, "a group that was made away cannot be made at home");
             }
-            Deputy::park_prefilled(tracee, caught)
         });
         match member {
             Ok(member) => self.members.insert(at, member),

@@ -11,7 +11,7 @@ use super::objects::KeptObjects;
 use super::rest::Rest;
 use checkpoint::deputy::{Deputy, End, SigInfo, signal_number};
 use checkpoint::image::ProcessImage;
-use checkpoint::tracee::{TraceeError, goes_on};
+use checkpoint::tracee::{Tracee, TraceeError, goes_on};
 use nix::errno::Errno;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Instant;
@@ -101,6 +101,15 @@ impl Member {
     ) -> Result<Member, E> {
         let deputy = act(self.deputy, &self.image)?;
         Ok(Member { deputy, ..self })
+    }
+
+    /// Freezes the deputy for `act`, and parks it again with the memory that it has then.
+    pub fn while_frozen(self, act: impl FnOnce(&mut Tracee, &ProcessImage)) -> Result<Member, TraceeError> {
+        self.with_deputy(|deputy, image| {
+            let (mut tracee, caught) = deputy.freeze()?;
+            act(&mut tracee, image);
+            Deputy::park_prefilled(tracee, caught)
+        })
     }
 
     /// Passes a signal that the deputy has caught on to the guest.

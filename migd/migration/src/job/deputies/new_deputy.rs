@@ -7,7 +7,7 @@ use crate::rights::Users;
 use checkpoint::deputy::{Deputy, children, rights};
 use checkpoint::image::{CredsImage, ProcessImage};
 use checkpoint::restore::RestoreError;
-use checkpoint::tracee::{Tracee, TraceeError};
+use checkpoint::tracee::Tracee;
 use linux::proc::status::Owner;
 use machine::process::session;
 use std::collections::BTreeSet;
@@ -20,15 +20,13 @@ impl Away {
         let maker = Maker::among(&self.pids(), ids, Some(creds))?;
         let (mut made, family) = (None, &mut self.family);
         let maker_pid = self.members[maker.at].deputy.pid();
-        let relative = self.members.remove(maker.at).with_deputy(|deputy, image| {
-            let (mut tracee, caught) = deputy.freeze()?;
-            let forked = maker.make(&mut tracee, libc::SIGCHLD, family);
+        let relative = self.members.remove(maker.at).while_frozen(|tracee, image| {
+            let forked = maker.make(tracee, libc::SIGCHLD, family);
             made =
                 Some(forked.and_then(|forked| Deputy::park_again(forked, image).map_err(RestoreError::from)));
-            Deputy::park_prefilled(tracee, caught)
         });
         // Nobody would attend to the new deputy if its maker has been killed.
-        let relative: Member = relative.inspect_err(|_: &TraceeError| {
+        let relative = relative.inspect_err(|_| {
             self.host.kill_guest(Some(maker_pid));
             made.take().into_iter().flatten().for_each(Deputy::kill_and_reap)
         })?;

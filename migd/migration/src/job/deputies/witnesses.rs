@@ -212,10 +212,8 @@ impl Away {
     fn make_witness(&mut self, pid: i32) -> anyhow::Result<Witness> {
         let at = self.members.iter().position(|member| member.deputy.pid() == pid);
         let (at, mut made) = (at.ok_or(TraceeError::Died { tid: pid })?, None);
-        let maker = self.members.remove(at).with_deputy(|deputy, _| {
-            let (mut tracee, caught) = deputy.freeze()?;
-            made = Some(Witness::make(&mut tracee));
-            Deputy::park_prefilled(tracee, caught)
+        let maker = self.members.remove(at).while_frozen(|tracee, _| {
+            made = Some(Witness::make(tracee));
         });
         let maker = match maker {
             Ok(maker) => maker,

@@ -38,13 +38,12 @@ impl HomeSide for AtHome {
 fn reply(job: &mut Job, asked: &Asked<'_>, question: Question) -> Result<Reply, Errno> {
     let has_checkpoints = job.has_checkpoints();
     let Place::Away(away) = &mut job.place else { return Err(Errno::EINTR) };
+    let shared_file = |handle| {
+        asked.file(handle).ok().filter(|_| asked.view.shared_with_deputy(handle)).ok_or(Errno::EBADF)
+    };
     match question {
         Question::Lock { handle, request: LockRequest::Own(owner, fd, command, range) } => {
-            let file = asked
-                .file(handle)
-                .ok()
-                .filter(|_| asked.view.shared_with_deputy(handle))
-                .ok_or(Errno::EBADF)?;
+            let file = shared_file(handle)?;
             Ok(lock(away, owner, (fd, handle, file.as_fd()), command, &range))
         }
         Question::Lock { handle, request } => {
@@ -58,11 +57,7 @@ fn reply(job: &mut Job, asked: &Asked<'_>, question: Question) -> Result<Reply, 
         // A job that starts again from a checkpoint would lack the lease.
         Question::Lease(_, call) if !call.is_for_deputy() || has_checkpoints => Err(AT_HOME_ONLY),
         Question::Lease(owner, LeaseCall { handle, fd, command, value }) => {
-            let file = asked
-                .file(handle)
-                .ok()
-                .filter(|_| asked.view.shared_with_deputy(handle))
-                .ok_or(Errno::EBADF)?;
+            let file = shared_file(handle)?;
             away.member(owner).ok_or(NO_DEPUTY)?;
             if let Err(refusal) = pass(away, owner, (fd, handle, file.as_fd())) {
                 return Ok(refusal);

@@ -5,10 +5,10 @@
 //! outside of the job's session; so that part is answered from the deputy's place in it.
 
 use super::messages::DESPITE_BACKGROUND;
+use linux::proc::status::Stat;
 use linux::terminal_ioctl;
 use linux::wait::kill;
 use nix::errno::Errno;
-use std::fs;
 use std::os::fd::{AsFd, BorrowedFd};
 use wire::session::{IN_BACKGROUND, Reply};
 
@@ -62,7 +62,7 @@ pub struct Place {
 
 impl Place {
     fn of(pid: i32) -> Option<Place> {
-        Place::parse(&fs::read(format!("/proc/{pid}/stat")).ok()?)
+        Place::parse(&Stat::read(pid).ok()?)
     }
 
     /// The place of a caller whose controlling terminal is `file`.
@@ -86,17 +86,10 @@ impl Place {
         may
     }
 
-    fn parse(stat: &[u8]) -> Option<Place> {
-        // The name in parentheses may contain anything.
-        let after = stat.iter().rposition(|&byte| byte == b')')?;
-        let rest = std::str::from_utf8(&stat[after + 1..]).ok()?;
-        let field = |n: usize| rest.split_ascii_whitespace().nth(n)?.parse::<i32>().ok();
-        Some(Place {
-            group: field(2)?,
-            session: field(3)?,
-            terminal: u64::from(field(4)? as u32),
-            foreground: field(5)?,
-        })
+    fn parse(stat: &Stat) -> Option<Place> {
+        let field = |n| stat.field(n)?.parse::<i32>().ok();
+        let terminal = u64::from(field(7)? as u32);
+        Some(Place { group: field(5)?, session: field(6)?, terminal, foreground: field(8)? })
     }
 
     fn in_background(&self) -> bool {
@@ -125,11 +118,11 @@ mod tests {
 
     #[test]
     fn a_place_is_read_whatever_the_name() {
-        let stat = b"77 (a) b) S 1 70 60 34819 71 4194304 0 0";
+        let stat = Stat::parse("77 (a) b) S 1 70 60 34819 71 4194304 0 0");
         let place = Place { group: 70, session: 60, terminal: 34819, foreground: 71 };
-        assert_eq!(Place::parse(stat), Some(place));
+        assert_eq!(Place::parse(&stat), Some(place));
         assert!(place.in_background());
-        assert_eq!(Place::parse(b"77 (a"), None);
+        assert_eq!(Place::parse(&Stat::parse("77 (a")), None);
     }
 
     #[test]

@@ -5,7 +5,6 @@
 //! whose PID is written down for others, and of all if a guest's end leaves any behind: home can make their deputies only
 //! as long as it has a relative of theirs.
 
-use super::stops::Stop;
 use super::{Guest, Guests, ancestors};
 use crate::stay::process_table::Found;
 use checkpoint::inspect::tree;
@@ -176,24 +175,9 @@ impl Guests {
             let Ok(pidfd) = pidfd_open(found.pid) else { continue };
             self.stay.guests.lock().insert(found.ids.pid, (found.pid, true));
             let (pid, inside) = (found.pid, found.ids.pid);
-            // A new deputy runs, so home is still to hear of a stop.
-            let stop = Stop::known_at_home(None);
             let relation = self.stay.relation(found.ids.pgid, found.ids.sid);
             self.relations.insert(inside, relation);
-            let (parent, cpu_ms) = (found.ids.ppid, 0);
-            let guest = Guest {
-                pid,
-                inside,
-                pidfd,
-                top: false,
-                forked: true,
-                parent,
-                cpu_ms,
-                is_killed: false,
-                stop,
-                tracking: None,
-            };
-            self.known.push(guest);
+            self.known.push(Guest { parent: found.ids.ppid, ..Guest::forked(pid, inside, pidfd) });
         }
         // The deputies of those that have ended meanwhile are to end too.
         for &pid in pids.iter().filter(|pid| !self.known.iter().any(|guest| guest.inside == **pid)) {

@@ -53,6 +53,14 @@ pub struct Guest {
     pub tracking: Option<Tracking>,
 }
 
+impl Guest {
+    /// A guest for which home has just made a deputy. That runs, so home is still to hear of a stop.
+    pub fn forked(pid: i32, inside: i32, pidfd: OwnedFd) -> Guest {
+        let (top, forked, is_killed, stop) = (false, true, false, Stop::known_at_home(None));
+        Guest { pid, inside, pidfd, top, forked, parent: 0, cpu_ms: 0, is_killed, stop, tracking: None }
+    }
+}
+
 pub struct Guests {
     pub stay: Arc<Stay>,
     pub welcome: Option<Welcome>,

@@ -481,8 +481,7 @@ fn a_late_event_is_ignored() {
     assert_eq!(home.step(HomeEvent::Running), [HomeAction::Ignore(HomeEvent::Running)]);
     assert!(!home.is_over());
     let mut target = Target::default();
-    target.step(TargetEvent::LinkLost);
-    assert!(!target.is_running());
+    assert_eq!(target.step(TargetEvent::LinkLost), [TargetAction::Discard]);
     assert_eq!(
         target.step(TargetEvent::Order(Order::Commit)),
         [TargetAction::Ignore(TargetEvent::Order(Order::Commit))]

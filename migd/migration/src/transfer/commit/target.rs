@@ -81,8 +81,4 @@ impl Target {
         self.state = next;
         actions
     }
-
-    pub fn is_running(&self) -> bool {
-        self.state == State::Running
-    }
 }

@@ -13,7 +13,7 @@ use crate::transfer::commit::HomeEvent;
 use crate::transfer::target::arrivals::{Arrival, Arrivals};
 use crate::transfer::target::{Act, Tasks};
 use api::move_options::{Manner, PostCopy};
-use checkpoint::deputy::{Deputy, Locks, pages_of_command};
+use checkpoint::deputy::{Locks, pages_of_command};
 use checkpoint::image::Vma;
 use checkpoint::image::objects::ObjectKey;
 use checkpoint::restore::objects::Objects;
@@ -40,7 +40,7 @@ impl MoveHome {
         self.arrivals = Some(Arrivals::start(reader).map_err(MoveError::failed)?);
         let page_streams = match self.move_state.manner.stop {
             true => None,
-            false => self.host.page_streams_if_served(self.move_state.epoch, Sender::Host)?,
+            false => self.host.page_streams_if_served(self.move_state.epoch)?,
         };
         if let Some(page_streams) = page_streams {
             for page_stream in page_streams {
@@ -256,14 +256,9 @@ impl Tasks for Deputies<'_> {
         let locks = Locks::of(pid, &self.members[at].carried.locked);
         self.members[at].is_being_filled = true;
         let mut done = Ok(());
-        let member = self.members.remove(at).with_deputy(|deputy, _| {
-            let (mut tracee, caught) = deputy.freeze()?;
-            done = act(
-                &mut tracee,
-                &mut DeputyFiles { objects: &Objects::default(), view: self.view, locks: &locks },
-            )
-            .and_then(|()| Ok(locks.renew(&mut tracee)?));
-            Deputy::park_prefilled(tracee, caught)
+        let member = self.members.remove(at).while_frozen(|tracee, _| {
+            let mut files = DeputyFiles { objects: &Objects::default(), view: self.view, locks: &locks };
+            done = act(tracee, &mut files).and_then(|()| Ok(locks.renew(tracee)?));
         });
         self.members.insert(at, member.inspect_err(|_| self.host.kill_guest(Some(pid)))?);
         done.map_err(MoveError::failed)
@@ -283,13 +278,11 @@ impl Tasks for Deputies<'_> {
             return Ok(false);
         };
         let mut done = Ok(false);
-        let member = self.members.remove(above).with_deputy(|deputy, image| {
-            let (mut tracee, caught) = deputy.freeze()?;
-            done = self.members.remove(at - 1).refork(&mut tracee, image).map(|(child, is_new)| {
+        let member = self.members.remove(above).while_frozen(|tracee, image| {
+            done = self.members.remove(at - 1).refork(tracee, image).map(|(child, is_new)| {
                 self.members.insert(at - 1, child);
                 is_new
             });
-            Deputy::park_prefilled(tracee, caught)
         });
         self.members.insert(above, member.inspect_err(|_| self.host.kill_guest(Some(parent)))?);
         Ok(done.inspect_err(|_| self.host.kill_guest(Some(pid)))?)

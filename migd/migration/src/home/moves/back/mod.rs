@@ -229,12 +229,7 @@ impl Phases for MoveHome {
     }
 
     fn commit(&mut self, home: &mut Home) -> Vec<HomeEvent> {
-        home.job.progress(
-            self.move_state.id,
-            "committing",
-            self.move_state.sent.bytes,
-            self.move_state.sent.wire_bytes,
-        );
+        self.move_state.report_commit(home);
         if !self.filled {
             return vec![HomeEvent::TargetFailed];
         }

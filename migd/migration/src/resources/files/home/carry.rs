@@ -2,8 +2,8 @@
 
 use super::shared::{AtHome, is_output, shared_outside};
 use crate::error::MoveError;
-use crate::job::Job;
 use crate::job::deputies::Carried;
+use crate::job::{Job, no_view};
 use crate::resources::files::messages::{Part, SharedFile};
 use checkpoint::dump::objects::Object;
 use checkpoint::image::{Backing, FdImage, FileKind, FilesImage, OpenFile, ProcessImage};
@@ -86,7 +86,7 @@ impl AtHome {
     ) -> Result<Vec<Carried>, MoveError> {
         let moves =
             |file: &OpenFile| objects.iter().any(|object| object.image.key == (file.stat.0, file.stat.1));
-        let view = job.view.clone().ok_or_else(|| MoveError::Failed("there is no home view".into()))?;
+        let view = job.view.clone().ok_or_else(no_view)?;
 
         let family: Vec<(i32, &FilesImage)> = images.iter().map(|image| (image.pid, &image.files)).collect();
         let outside = shared_outside(&family);

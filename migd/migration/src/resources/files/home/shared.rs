@@ -16,7 +16,6 @@ use machine::process;
 use nix::errno::Errno;
 use nix::fcntl::{FcntlArg, OFlag, fcntl};
 use std::collections::{BTreeMap, BTreeSet, HashMap};
-use std::fs;
 use std::os::fd::BorrowedFd;
 use std::path::Path;
 use wire::session::Reply;
@@ -158,17 +157,14 @@ fn shared_by_comparison(pids: &[i32], files: Vec<((u64, u64), Wanted)>) -> BTree
         wanted.entry(id).or_default().push(file);
     }
     let mut out = BTreeSet::new();
-    let Ok(processes) = fs::read_dir("/proc") else { return out };
-    for other in processes.filter_map(|entry| entry.ok()?.file_name().to_str()?.parse::<i32>().ok()) {
+    for other in proc::pids() {
         if pids.contains(&other) || is_ours(other) {
             continue;
         }
-        let Ok(dir) = fs::read_dir(format!("/proc/{other}/fd")) else { continue };
-        for entry in dir.flatten() {
-            let Some(number) = entry.file_name().to_str().and_then(|name| name.parse::<i32>().ok()) else {
+        for number in proc::fds(other) {
+            let Ok(found) = file_identity::of(format!("/proc/{other}/fd/{number}").as_ref()) else {
                 continue;
             };
-            let Ok(found) = file_identity::of(&entry.path()) else { continue };
             for &(who, index, fd) in wanted.get(&(found.dev, found.ino)).into_iter().flatten() {
                 if kcmp::same_file(pids[who], fd, other, number).unwrap_or(true) {
                     out.insert((who, index));
