@@ -1,4 +1,4 @@
-//! Tests the requests by which programs ask whether a file is a terminal (`migd/homefs/src/streams/terminal_tests.rs`).
+//! Tests the requests by which programs ask whether a file is a terminal (`migd/homefs/src/client/streams/terminal_tests.rs`).
 
 use crate::steps::{WAIT, tour};
 use systest::lab::Lab;
