@@ -128,18 +128,21 @@ mod tests {
         }
     }
 
-    /// The decision on a process at a busy home, with an idle node beside it.
-    fn decided(process: Process) -> (Decision, String) {
-        let process =
-            Process { pid: 1, demand: 1.0, mem_bytes: 8 << 20, cpu_ms: 5000, age_ms: 9000, ..process };
+    /// The decision on a process, with these loads on its home and on another node.
+    fn decided_with(home: f64, other: f64, process: Process) -> (Decision, String) {
         let cluster = Cluster {
-            nodes: vec![node("home", 5.0), node("idle", 0.0)],
+            nodes: vec![node("home", home), node("other", other)],
             home: Some(0),
-            processes: vec![process],
+            processes: vec![Process { pid: 1, mem_bytes: 8 << 20, cpu_ms: 5000, age_ms: 9000, ..process }],
             ..Cluster::default()
         };
         let decision = decide(&cluster, &Settings::default()).remove(0);
         (decision, decision.explain(&cluster))
+    }
+
+    /// The decision on a process at a busy home, with an idle node beside it.
+    fn decided(process: Process) -> (Decision, String) {
+        decided_with(5.0, 0.0, Process { demand: 1.0, ..process })
     }
 
     #[test]
@@ -185,14 +188,7 @@ mod tests {
             ..Process::default()
         };
         let go = |process: Process| {
-            let process = Process { pid: 1, mem_bytes: 8 << 20, cpu_ms: 5000, age_ms: 9000, ..process };
-            let cluster = Cluster {
-                nodes: vec![node("home", 4.0), node("idle", 0.2)],
-                home: Some(0),
-                processes: vec![process],
-                ..Cluster::default()
-            };
-            let decision = decide(&cluster, &Settings::default()).remove(0);
+            let (decision, _) = decided_with(4.0, 0.2, process);
             (decision.action, decision.reason)
         };
         assert_eq!(go(away.clone()), (Action::Move(0), Reason::ToItsFiles));
@@ -212,27 +208,15 @@ mod tests {
 
     #[test]
     fn a_crowd_is_no_reason_to_go_back_to_its_files() {
-        let decided = |there: f64| {
-            let waits_a_little = Process {
-                pid: 1,
-                node: 1,
-                demand: 1.0,
-                mem_bytes: 8 << 20,
-                cpu_ms: 5000,
-                age_ms: 9000,
-                home_calls_per_sec: 600.0,
-                resident_ms: Some(1500),
-                is_sent: true,
-                ..Process::default()
-            };
-            let cluster = Cluster {
-                nodes: vec![node("home", 5.0), node("host", there)],
-                home: Some(0),
-                processes: vec![waits_a_little],
-                ..Cluster::default()
-            };
-            decide(&cluster, &Settings::default()).remove(0).action
+        let waits_a_little = Process {
+            node: 1,
+            demand: 1.0,
+            home_calls_per_sec: 600.0,
+            resident_ms: Some(1500),
+            is_sent: true,
+            ..Process::default()
         };
+        let decided = |there| decided_with(5.0, there, waits_a_little.clone()).0.action;
         assert_eq!((decided(1.0), decided(8.0)), (Action::Stay, Action::Stay));
     }
 }

@@ -4,8 +4,8 @@
 //! other processes there pay with theirs, for as long as both run. The best place is the one with the smallest sum.
 //!
 //! Memory has an end, and CPU time does not: the fuller a node's memory, the dearer its next part (base^(used ÷
-//! total), as in Amir, Awerbuch, Barak, Borgstrom, Keren, IEEE TPDS 2000). Files and peers on other nodes make a
-//! process wait.
+//! total), as in Amir, Awerbuch, Barak, Borgstrom, Keren, IEEE TPDS 2000). Files on another node make a process
+//! wait.
 
 use crate::balance::average::{not_seen_after, not_steady_after};
 use crate::balance::decision::Candidate;
@@ -22,8 +22,6 @@ const MAX_COMPARED: usize = 4;
 const CALL_US: u32 = 40;
 /// Time that such a call takes if nothing was measured, µs.
 const UNKNOWN_CALL_US: f64 = 140.0;
-/// The cost of the node that the owner prefers is multiplied by this.
-const LIKED: f64 = 0.8;
 /// Guests that yield get at least this part of a node, so that none starves for good.
 const LEAST_PART: f64 = 0.03;
 
@@ -440,8 +438,7 @@ impl<'a> Places<'a> {
             (with - even_ms).max(0.0) - (until(left, longest, others) - even_ms).max(0.0)
         });
         let used = place.memory.used_with(who.bytes, counted);
-        let liked = if process.wish == Some(node) { LIKED } else { 1.0 };
-        let dear = liked * (1.0 + (ln_base * (used - 1.0).clamp(-1.0, 1.0)).exp());
+        let dear = 1.0 + (ln_base * (used - 1.0).clamp(-1.0, 1.0)).exp();
         Candidate {
             node,
             rate: 1.0 / together / waits,
@@ -483,25 +480,18 @@ impl<'a> Places<'a> {
         place.runnable.max(place.steady) + who.demand <= place.cpus * 1.05
     }
 
-    /// Factor by which everything takes longer on the node because files and peers are elsewhere; 1: no longer.
+    /// Factor by which everything takes longer on the node because the files are elsewhere; 1: no longer.
     fn waits(&mut self, process: &Process, home: Option<usize>, node: usize) -> f64 {
-        let home = home.filter(|home| *home != node);
-        if home.is_none() && process.peers.is_empty() {
-            return 1.0;
-        }
+        let Some(home) = home.filter(|home| *home != node) else { return 1.0 };
         // The slower end limits the link. One end may have been measured where the other has not.
-        let count = self.cluster.nodes.len();
-        let far = home.filter(|home| *home < count).map(|home| self.get(home).link);
+        let far = if home < self.cluster.nodes.len() { self.get(home).link } else { f64::INFINITY };
         let place = self.get(node);
-        let link = place.link.min(far.unwrap_or(f64::INFINITY));
+        let link = place.link.min(far);
         let calls = amount(process.home_calls_per_sec) * place.call_us / 1e6;
         let transfer = process.home_io_bytes_per_sec as f64 / link;
         // All threads share the one link.
         let jam = transfer * amount(process.demand).min(place.cpus) - 1.0;
-        let files = (calls + transfer).max(jam);
-        let peers = process.peers.iter().filter(|peer| peer.node != node);
-        let talk = peers.map(|peer| peer.bytes_per_sec as f64 / link).sum::<f64>();
-        (1.0 + if home.is_some() { files } else { 0.0 } + talk).min(1e3)
+        (1.0 + (calls + transfer).max(jam)).min(1e3)
     }
 
     /// The part of a standard CPU that a process would get at home if none had left it, as without any balancer.
@@ -520,7 +510,7 @@ impl<'a> Places<'a> {
         let fastest = self.fastest;
         let place = self.get(process.node);
         let (runnable, cpus) = place.share(guest);
-        !drawn && process.peers.is_empty() && runnable <= cpus && place.speed >= fastest
+        !drawn && runnable <= cpus && place.speed >= fastest
     }
 
     /// The time at which the others on the process' node will be through, so that it could return there.
@@ -560,9 +550,8 @@ impl<'a> Places<'a> {
         let cluster = self.cluster;
         let mut found = std::mem::take(&mut self.found);
         found.clear();
-        let wanted = process.home.or(cluster.home).into_iter().chain(process.wish);
-        let named = process.allowed.iter().copied().chain(process.peers.iter().map(|peer| peer.node));
-        for index in wanted.chain(named.take(MAX_POOL)) {
+        let named = process.allowed.iter().copied().take(MAX_POOL);
+        for index in process.home.or(cluster.home).into_iter().chain(named) {
             if index < cluster.nodes.len() && !found.contains(&index) && self.fits(process, who, index) {
                 found.push(index);
             }

@@ -187,6 +187,8 @@ impl Decision {
         let number = |value: Option<f64>| value.unwrap_or_default();
         let seconds = |ms: Option<f64>| time(number(ms));
         let n = &self.numbers;
+        let percent = |rate: Option<f64>| format!("{:.0} %", number(rate) * 100.0);
+        let (rate_here, rate_there) = (percent(n.rate_here), percent(n.rate_there));
         match self.reason {
             Reason::Held => process
                 .and_then(|process| process.held.clone().or_else(|| process.settled.clone()))
@@ -227,39 +229,28 @@ impl Decision {
             ),
             Reason::TooSoon => format!("{there} looks better, but not for long enough yet"),
             Reason::Cheaper => format!(
-                "it gets {:.0} % of a CPU on {there} instead of {:.0} % on {here}, and all together gain {} by a move that costs {}",
-                number(n.rate_there) * 100.0,
-                number(n.rate_here) * 100.0,
+                "it gets {rate_there} of a CPU on {there} instead of {rate_here} on {here}, and all together gain {} by a move that costs {}",
                 time(number(n.cost_here_ms) - number(n.cost_there_ms)),
                 seconds(n.move_ms)
             ),
             Reason::Turn(pid) => format!(
-                "it gets {:.0} % of a CPU on {here}, and {:.0} % on {there}: it takes turns with process {pid}, so that both end in time",
-                number(n.rate_here) * 100.0,
-                number(n.rate_there) * 100.0
+                "it gets {rate_here} of a CPU on {here}, and {rate_there} on {there}: it takes turns with process {pid}, so that both end in time"
             ),
             Reason::Parts(count) => format!(
-                "{count} of its family run for long, and each gets {:.0} % of a CPU on {here}: they come home to part, as one alone would get {:.0} % on {there}",
-                number(n.rate_here) * 100.0,
-                number(n.rate_there) * 100.0
+                "{count} of its family run for long, and each gets {rate_here} of a CPU on {here}: they come home to part, as one alone would get {rate_there} on {there}"
             ),
             Reason::PassedOn => format!(
-                "it gets {:.0} % of a CPU here as there: one too many shares the CPUs of {here}, and now it is the turn of {there}",
-                number(n.rate_here) * 100.0
+                "it gets {rate_here} of a CPU here as there: one too many shares the CPUs of {here}, and now it is the turn of {there}"
             ),
             Reason::AllSooner => format!(
-                "it gets {:.0} % of a CPU on {here}, and {:.0} % on {there}: all together end sooner if it goes",
-                number(n.rate_here) * 100.0,
-                number(n.rate_there) * 100.0
+                "it gets {rate_here} of a CPU on {here}, and {rate_there} on {there}: all together end sooner if it goes"
             ),
             Reason::AllLater => {
                 format!("it would be better off on {there}, but then all together would end later")
             }
             Reason::SlowerAway => format!(
-                "on {there} it would wait for its home most of the time: {:.0} calls for each second of CPU time; it would get {:.0} % of a CPU there, and gets {:.0} % here",
-                number(n.home_calls_per_sec),
-                number(n.rate_there) * 100.0,
-                number(n.rate_here) * 100.0
+                "on {there} it would wait for its home most of the time: {:.0} calls for each second of CPU time; it would get {rate_there} of a CPU there, and gets {rate_here} here",
+                number(n.home_calls_per_sec)
             ),
             Reason::ComesBack => format!(
                 "it makes calls that only its home can make, and would be back from {there} after some {}: too soon for two moves that cost {} each",
@@ -267,9 +258,7 @@ impl Decision {
                 seconds(n.move_ms)
             ),
             Reason::ToItsFiles if n.rate_here.is_some() && n.rate_there.is_some() => format!(
-                "it waits for its files on {there}: it gets {:.0} % of a CPU here, and {:.0} % there",
-                number(n.rate_here) * 100.0,
-                number(n.rate_there) * 100.0
+                "it waits for its files on {there}: it gets {rate_here} of a CPU here, and {rate_there} there"
             ),
             Reason::ToItsFiles => format!("it mostly reads and writes files of {there}, and is drawn there"),
             Reason::MayPart => {
@@ -303,7 +292,7 @@ pub struct Candidate {
     pub node: usize,
     /// Part of a standard CPU that the process would get there.
     pub rate: f64,
-    /// Factor by which everything takes longer there, because files and peers are elsewhere.
+    /// Factor by which everything takes longer there, because the files are elsewhere.
     pub waits: f64,
     /// Cost for the cluster if the process were there, ms. The node with the least cost is the best.
     pub cost_ms: f64,

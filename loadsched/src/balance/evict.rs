@@ -6,10 +6,9 @@
 use crate::balance::cost::{Load, Places};
 use crate::balance::decision::time;
 use crate::{Cluster, Settings};
-use serde::Serialize;
 
 /// The planned move of one process.
-#[derive(Debug, Clone, PartialEq, Serialize)]
+#[derive(Debug, Clone, PartialEq)]
 pub struct Departure {
     /// PID at home.
     pub pid: i32,
@@ -21,12 +20,10 @@ pub struct Departure {
     pub start_ms: u64,
     /// Expected end of the move, ms from now.
     pub done_ms: u64,
-    /// The reason for this target, as a sentence.
-    pub reason: String,
 }
 
 /// A process that cannot leave in time.
-#[derive(Debug, Clone, PartialEq, Serialize)]
+#[derive(Debug, Clone, PartialEq)]
 pub struct Left {
     /// PID at home.
     pub pid: i32,
@@ -37,7 +34,7 @@ pub struct Left {
 }
 
 /// The plan by which a node is emptied.
-#[derive(Debug, Clone, Default, PartialEq, Serialize)]
+#[derive(Debug, Clone, Default, PartialEq)]
 pub struct Plan {
     /// The moves, in this order.
     pub departures: Vec<Departure>,
@@ -90,8 +87,8 @@ pub fn evict(cluster: &Cluster, settings: &Settings, node: usize, deadline_ms: u
             leave("no other node that it may use has room for it".into());
             continue;
         };
-        let name = &cluster.nodes[candidate.node].name;
         if done > deadline_ms as f64 {
+            let name = &cluster.nodes[candidate.node].name;
             let (done, limit) = (time(done), time(deadline_ms as f64));
             leave(format!("it would be on {name} after {done}; there are {limit}"));
             continue;
@@ -104,10 +101,6 @@ pub fn evict(cluster: &Cluster, settings: &Settings, node: usize, deadline_ms: u
             to: candidate.node,
             start_ms: start as u64,
             done_ms: done.ceil() as u64,
-            reason: format!(
-                "{name} has room, and it would get {:.0} % of a CPU there",
-                candidate.rate * 100.0
-            ),
         });
         places.depart(process, candidate.node);
     }

@@ -32,4 +32,4 @@ pub use place::place;
 pub use replay::{Difference, Replay, replay};
 pub use sane::implausible;
 pub use settings::{Settings, SettingsError};
-pub use view::{Cluster, Node, Peer, Process, UnderWay};
+pub use view::{Cluster, Node, Process, UnderWay};

@@ -51,8 +51,8 @@ pub(crate) fn take_turns(
     for (index, decision) in decisions.iter().enumerate() {
         let settled = matches!(decision.reason, Reason::Best | Reason::TooAlike | Reason::TooDear);
         let process = &cluster.processes[decision.process];
-        // A process that is drawn to its files or peers stays near them.
-        if !settled || drawn(process) {
+        // A process that is drawn to its files stays near them.
+        if !settled || away::bound(process) {
             continue;
         }
         let (rate, alone) = places.steady_rate(process.node);
@@ -101,10 +101,9 @@ pub(crate) fn take_turns(
             continue;
         }
         exchanges += 1;
-        let (a_pid, b_pid) = (a.pid, b.pid);
         for (decision, process, to, rate_here, rate, other) in [
-            (slow.decision, a, b.node, slow.rate, fast.rate, b_pid),
-            (fast.decision, b, a.node, fast.rate, slow.rate, a_pid),
+            (slow.decision, a, b.node, slow.rate, fast.rate, b.pid),
+            (fast.decision, b, a.node, fast.rate, slow.rate, a.pid),
         ] {
             let decision = &mut decisions[decision];
             (decision.action, decision.best, decision.reason) =
@@ -115,11 +114,6 @@ pub(crate) fn take_turns(
             places.depart(process, to);
         }
     }
-}
-
-/// Whether the process belongs near its files, or near the nodes that it talks to.
-pub(crate) fn drawn(process: &Process) -> bool {
-    away::bound(process) || !process.peers.is_empty()
 }
 
 /// Whether two processes belong together, as far as their ages tell. Only then can they be expected to need the same,

@@ -158,8 +158,6 @@ pub struct Process {
     /// Time for which the process is expected to do without its home, ms. Then it makes a call for which it has to come
     /// back. Absent: for good.
     pub away_ms: Option<u64>,
-    /// Nodes with which the process talks over the network.
-    pub peers: Vec<Peer>,
     /// Time since the process' terminal last had input, ms; absent: it has no terminal, or never had input.
     pub terminal_ms: Option<u64>,
     /// The process stands for a family that is away from home. So many of its processes, or smaller families, would each
@@ -194,8 +192,6 @@ pub struct Process {
     pub avoided: Vec<usize>,
     /// Classes of nodes that the process may use; empty: all.
     pub classes: Vec<String>,
-    /// The node that the owner would prefer, if that costs little.
-    pub wish: Option<usize>,
 }
 
 /// Every process is expected to need at least so much more CPU time, ms.
@@ -212,16 +208,6 @@ impl Process {
         let known = self.expected_cpu_ms.map(|all| (all as f64 - used).abs().max(used * NEVER_NEARER));
         known.unwrap_or(used).max(LEAST_LEFT_MS)
     }
-}
-
-/// Traffic of a process with a node.
-#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
-#[serde(default)]
-pub struct Peer {
-    /// The other node: an index into the nodes.
-    pub node: usize,
-    /// Traffic in both directions, bytes a second.
-    pub bytes_per_sec: u64,
 }
 
 /// A move under way, or so recent that the nodes' averages do not fully show it.

@@ -33,9 +33,8 @@ pub(crate) fn apart(
     }
     let count = f64::from(process.movers);
     let one = Load { demand: 1.0, left_ms: process.mover_ms as f64, bytes: who.bytes / count };
-    let mut here = places.cost(process, who, process.node, true, None);
+    let here = places.cost(process, who, process.node, true, None);
     let there = places.best(process, &one)?;
-    here.node = process.node;
     let move_ms = move_ms(settings, places, process, home);
     // Each process moves twice, and waits for the others at home.
     let saves_ms = one.left_ms * (1.0 / here.rate - 1.0 / there.rate);

@@ -7,10 +7,10 @@
 //! process moves as long as nothing is lost.
 
 use super::pass::{OTHERS, settled};
+use crate::balance::away;
 use crate::balance::cost::{Load, Places};
 use crate::balance::decision::{Action, Decision, Reason};
 use crate::balance::move_cost::move_ms;
-use crate::balance::turns::drawn;
 use crate::{Cluster, Process, Settings};
 
 /// Limit of processes: with more of them, the search would take too long.
@@ -75,7 +75,7 @@ impl Together {
         let there = |process: &&Process| process.node < cluster.nodes.len();
         let runs = |process: &Process| Load::of(process).demand >= settings.min_demand;
         let fits = |process: &Process| {
-            process.expected_cpu_ms.is_some() && Load::of(process).demand < 1.5 && !drawn(process)
+            process.expected_cpu_ms.is_some() && Load::of(process).demand < 1.5 && !away::bound(process)
         };
         let running =
             cluster.processes.iter().enumerate().filter(|(_, process)| there(process) && runs(process));

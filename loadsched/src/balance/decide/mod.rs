@@ -117,7 +117,7 @@ fn balance(cluster: &Cluster, settings: &Settings, places: &mut Places, index: u
     let must_go = drained || is_misplaced;
     let in_vain = !must_go && process.resident_ms.is_some_and(|ms| ms < process.stay_ms);
     let patient = Reason::Resident { wanted_ms: process.stay_ms, took_ms: process.last_move_ms };
-    if process.wish.is_none() && !must_go && places.has_the_best(process) {
+    if !must_go && places.has_the_best(process) {
         decision.reason = if in_vain { patient } else { Reason::Best };
         return decision;
     }

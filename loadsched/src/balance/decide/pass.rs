@@ -4,10 +4,11 @@
 //! from then on, and a third job shares. So a single move changes which job is worst off, and on nodes with several
 //! CPUs it does so for many jobs. An exchange ([`crate::balance::turns`]) takes two moves for two jobs.
 
+use crate::balance::away;
 use crate::balance::cost::{Load, Places};
 use crate::balance::decision::{Action, Decision, Reason};
 use crate::balance::move_cost::move_ms;
-use crate::balance::turns::{began_together, drawn};
+use crate::balance::turns::began_together;
 use crate::{Cluster, Process, Settings};
 
 /// Limit of such moves in one call.
@@ -151,7 +152,7 @@ fn crews(cluster: &Cluster, places: &mut Places, decisions: &[Decision]) -> Vec<
     let mut crews = Vec::new();
     for group in order.chunk_by(|a, b| a.0 == b.0) {
         let who = |index: &usize| &cluster.processes[decisions[*index].process];
-        let stays = |index: &usize| decisions[*index].action == Action::Stay && !drawn(who(index));
+        let stays = |index: &usize| decisions[*index].action == Action::Stay && !away::bound(who(index));
         let size: f64 = group.iter().map(|(_, index)| decisions[*index].numbers.demand).sum();
         let place = places.get(group[0].0);
         if !are_ours(place.steady, size)

@@ -25,6 +25,11 @@ fn process(pid: i32) -> Process {
     }
 }
 
+/// A cluster without a home, with so many equal processes on its first node.
+fn homeless(nodes: Vec<Node>, processes: i32) -> Cluster {
+    Cluster { nodes, processes: (1..=processes).map(process).collect(), ..Cluster::default() }
+}
+
 /// Carries out every decision and decides again, until no process moves.
 fn settle(mut cluster: Cluster, settings: &Settings) -> (Cluster, usize) {
     let mut moves = 0;
@@ -55,11 +60,7 @@ fn counts(cluster: &Cluster) -> Vec<usize> {
 #[test]
 fn eight_jobs_spread_over_three_nodes_and_then_rest() {
     for cpus in [0.5, 0.6, 1.0, 2.0] {
-        let cluster = Cluster {
-            nodes: vec![node("a", cpus, 8.0), node("b", cpus, 0.0), node("c", cpus, 0.0)],
-            processes: (1..=8).map(process).collect(),
-            ..Cluster::default()
-        };
+        let cluster = homeless(vec![node("a", cpus, 8.0), node("b", cpus, 0.0), node("c", cpus, 0.0)], 8);
         let (cluster, moves) = settle(cluster, &Settings::default());
         let counts = counts(&cluster);
         assert!(counts.iter().all(|count| (2..=3).contains(count)), "{cpus} CPUs: {counts:?}");
@@ -85,11 +86,7 @@ fn a_parallel_job_goes_to_a_node_with_more_cpus_if_it_can_use_them() {
 
 #[test]
 fn two_on_one_cpu_and_an_idle_node() {
-    let cluster = Cluster {
-        nodes: vec![node("a", 1.0, 2.0), node("b", 1.0, 0.0)],
-        processes: vec![process(1), process(2)],
-        ..Cluster::default()
-    };
+    let cluster = homeless(vec![node("a", 1.0, 2.0), node("b", 1.0, 0.0)], 2);
     assert_eq!(counts(&settle(cluster, &Settings::default()).0), [1, 1]);
 }
 
@@ -97,22 +94,14 @@ fn two_on_one_cpu_and_an_idle_node() {
 fn a_faster_node_gets_more() {
     let mut fast = node("fast", 1.0, 0.0);
     fast.speed = 3.0;
-    let cluster = Cluster {
-        nodes: vec![node("slow", 1.0, 8.0), fast],
-        processes: (1..=8).map(process).collect(),
-        ..Cluster::default()
-    };
+    let cluster = homeless(vec![node("slow", 1.0, 8.0), fast], 8);
     let counts = counts(&settle(cluster, &Settings::default()).0);
     assert!(counts[1] > counts[0], "{counts:?}");
 }
 
 #[test]
 fn who_may_not_move_is_told_why() {
-    let mut cluster = Cluster {
-        nodes: vec![node("a", 1.0, 4.0), node("b", 1.0, 0.0)],
-        processes: vec![process(1)],
-        ..Cluster::default()
-    };
+    let mut cluster = homeless(vec![node("a", 1.0, 4.0), node("b", 1.0, 0.0)], 1);
     let settings = Settings::default();
     let reason = |cluster: &Cluster| {
         let decision = decide(cluster, &settings).remove(0);
@@ -145,11 +134,7 @@ fn who_may_not_move_is_told_why() {
 #[test]
 fn what_is_under_way_counts_already() {
     let under_way = |arrived_ms| UnderWay { from: 0, to: 1, demand: 1.0, arrived_ms, ..UnderWay::default() };
-    let mut cluster = Cluster {
-        nodes: vec![node("a", 1.0, 2.0), node("b", 1.0, 0.0)],
-        processes: vec![process(1)],
-        ..Cluster::default()
-    };
+    let mut cluster = homeless(vec![node("a", 1.0, 2.0), node("b", 1.0, 0.0)], 1);
     let settings = Settings::default();
     assert_eq!(decide(&cluster, &settings)[0].action, Action::Move(1));
     for arrived in [None, Some(0), Some(1000)] {
@@ -262,10 +247,7 @@ fn who_has_moved_for_nothing_stays_longer() {
 
 #[test]
 fn placement_takes_the_emptiest_and_equals_share() {
-    let mut cluster = Cluster {
-        nodes: vec![node("a", 1.0, 1.0), node("b", 1.0, 0.0), node("c", 1.0, 0.0)],
-        ..Cluster::default()
-    };
+    let mut cluster = homeless(vec![node("a", 1.0, 1.0), node("b", 1.0, 0.0), node("c", 1.0, 0.0)], 0);
     let settings = Settings::default();
     let mut seen = std::collections::BTreeSet::new();
     for dice in 0..6 {
@@ -557,8 +539,8 @@ fn another_policy_is_tried_on_what_was_seen() {
     assert_eq!((replay.views, replay.moves_before, replay.moves_after), (2, 1, 0));
     assert_eq!((replay.differences.len(), replay.differences[0].view), (1, 0));
     assert!(replay.differences[0].after_reason.contains("younger"));
-    let old: Cluster =
-        serde_json::from_str(r#"{"nodes": [{"name": "a"}], "processes": [{"pid": 7}]}"#).expect("short");
+    let old = r#"{"nodes": [{"name": "a"}], "processes": [{"pid": 7, "peers": [], "wish": null}]}"#;
+    let old: Cluster = serde_json::from_str(old).expect("unknown fields are passed over");
     assert_eq!(old.nodes[0].cpus, 1.0, "what is absent has its default");
 }
 

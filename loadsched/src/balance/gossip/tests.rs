@@ -39,10 +39,10 @@ impl Net {
         Net { nodes, addresses, now_ms: 5000, dice: Dice(7), sent: 0, largest: 0 }
     }
 
-    fn second(&mut self) {
-        self.now_ms += 1000;
-        for index in 0..self.nodes.len() {
-            self.tick(index);
+    fn run(&mut self, seconds: u64) {
+        for _ in 0..seconds {
+            self.now_ms += 1000;
+            (0..self.nodes.len()).for_each(|index| self.tick(index));
         }
     }
 
@@ -65,9 +65,7 @@ impl Net {
 #[test]
 fn a_small_cluster_knows_all_about_itself() {
     let mut net = Net::new(8);
-    for _ in 0..20 {
-        net.second();
-    }
+    net.run(20);
     for (gossip, _) in &net.nodes {
         assert_eq!(gossip.iter(net.now_ms, u64::MAX).count(), 7);
         for (_, report, age_ms) in gossip.iter(net.now_ms, u64::MAX) {
@@ -83,9 +81,7 @@ fn a_small_cluster_knows_all_about_itself() {
 fn traffic_and_freshness_of_a_large_cluster() {
     let mut net = Net::new(1500);
     let seconds = 15;
-    for _ in 0..seconds {
-        net.second();
-    }
+    net.run(seconds);
     let each = net.sent / seconds / net.nodes.len() as u64;
     assert!(each <= 2000 && net.largest <= SAVED_BYTES, "{each} bytes a second, {} at once", net.largest);
     for (gossip, _) in &net.nodes {
@@ -99,13 +95,9 @@ fn traffic_and_freshness_of_a_large_cluster() {
 #[test]
 fn urgent_news_are_everywhere_within_seconds() {
     let mut net = Net::new(300);
-    for _ in 0..40 {
-        net.second();
-    }
+    net.run(40);
     net.nodes[17].1.draining = true;
-    for _ in 0..6 {
-        net.second();
-    }
+    net.run(6);
     let told = net.nodes.iter().filter_map(|(gossip, _)| gossip.get(net.now_ms, address(17)));
     let (knowing, all) = told.fold((0, 0), |(knowing, all), (report, age_ms)| {
         (knowing + usize::from(report.node("", age_ms).draining), all + 1)
@@ -116,14 +108,10 @@ fn urgent_news_are_everywhere_within_seconds() {
 #[test]
 fn who_is_taken_for_gone_comes_back_and_who_is_gone_stays_gone() {
     let mut net = Net::new(5);
-    for _ in 0..5 {
-        net.second();
-    }
+    net.run(5);
     net.nodes[0].0.lost(address(3));
     assert!(!net.nodes[0].0.get(net.now_ms, address(3)).expect("known").0.node("", 0).up);
-    for _ in 0..5 {
-        net.second();
-    }
+    net.run(5);
     for index in [0, 1, 2, 4] {
         assert!(net.nodes[index].0.get(net.now_ms, address(3)).expect("known").0.node("", 0).up);
     }

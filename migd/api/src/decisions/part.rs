@@ -35,9 +35,7 @@ impl Record {
         for process in &mut processes {
             process.node = new(process.node);
             process.home = process.home.map(new);
-            process.wish = process.wish.map(new);
             process.allowed.iter_mut().for_each(|node| *node = new(*node));
-            process.peers.iter_mut().for_each(|peer| peer.node = new(peer.node));
         }
         under_way.retain(|one| new(one.from) < kept.len() || new(one.to) < kept.len());
         for one in &mut under_way {
@@ -52,9 +50,8 @@ impl Record {
         let mut kept: BTreeSet<usize> = home.iter().copied().collect();
         for process in processes {
             kept.insert(process.node);
-            kept.extend(process.home.into_iter().chain(process.wish));
+            kept.extend(process.home);
             kept.extend(process.allowed.iter().take(EMPTIEST));
-            kept.extend(process.peers.iter().map(|peer| peer.node));
         }
         kept.extend(self.decisions.iter().filter_map(|decision| decision.best));
         let changed = self.decisions.iter().filter(|decision| self.changed.contains(&decision.pid));
