@@ -3,7 +3,7 @@
 use crate::bench::families::Family;
 use crate::bench::{bench, name};
 use crate::cluster::Hardware;
-use crate::scenario::{Known, Rule};
+use crate::scenario::{Known, Rule, Scenario};
 use crate::{chart, queue, scale::scale, single::single, trace};
 use anyhow::{Result, bail};
 use api::ErrorKind;
@@ -122,12 +122,15 @@ fn run(arguments: &Arguments) -> Result<()> {
                 bail!("--noise must be between 0 and 0.9");
             }
             let progress = Progress::begin(format!("simulating {} jobs", jobs.len()));
-            let (report, outcome) = single(&hardware, &jobs, &settings, |scenario| {
-                (scenario.rule, scenario.noise, scenario.seed) = (rule, *noise, arguments.seed);
-                scenario.known = if *all_known { Known::All } else { Known::Gossip };
-                scenario.watched = *explain || chart.is_some();
-                scenario.until_ms = until.map(|secs| secs * 1000);
-            })?;
+            let (report, outcome) = single(Scenario {
+                rule,
+                known: if *all_known { Known::All } else { Known::Gossip },
+                noise: *noise,
+                seed: arguments.seed,
+                until_ms: until.map(|secs| secs * 1000),
+                watched: *explain || chart.is_some(),
+                ..Scenario::new(&hardware, &jobs, &settings)?
+            });
             drop(progress);
             for (at_ms, job, reason) in outcome.reasons.iter().filter(|_| *explain) {
                 eprintln!("{:9.1} s  job {}: {reason}", *at_ms as f64 / 1000.0, job + 1);

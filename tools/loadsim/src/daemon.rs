@@ -5,7 +5,7 @@
 
 use crate::rivals;
 use crate::scenario::{Known, Rule};
-use crate::world::{TICK_US, Task, WARM_US, World, take_parts};
+use crate::world::{TICK_US, WARM_US, World, take_parts};
 use loadsched::gossip::Gossip;
 use loadsched::{Action, Average, Cluster, MoveOutcomes, Node, Process, Reason, UnderWay};
 use rand::RngExt;
@@ -32,22 +32,13 @@ const BROKEN: f64 = 0.75;
 /// Weight of one look in an average, s.
 const LOOK_SECS: f64 = 0.1;
 
-/// A change of load that the averages do not show yet.
-#[derive(Debug)]
-struct Recent {
-    from: usize,
-    to: usize,
-    left_ms: u64,
-    mem_bytes: u64,
-    at_us: u64,
-}
-
 /// One node's daemon.
 #[derive(Debug)]
 pub struct Daemon {
     node: usize,
     gossip: Gossip,
-    recent: Vec<Recent>,
+    /// Changes of load that the averages do not show yet, each with its time, µs.
+    recent: Vec<(UnderWay, u64)>,
     /// Tasks whose home is this node.
     own: Vec<u32>,
     refused: Vec<(u32, u64)>,
@@ -132,8 +123,6 @@ fn left_ms(world: &World, task: u32) -> f64 {
 /// The true figures of a node.
 fn seen(world: &World, node: usize) -> Node {
     let (machine, host) = (&world.scenario.hardware.nodes[node], &world.hosts[node]);
-    let jobs = world.scenario.jobs;
-    let mem: u64 = host.tasks.iter().map(|task| jobs[*task as usize].mem_bytes).sum();
     let left = host.tasks.iter().map(|task| left_ms(world, *task));
     let foreign = host.tasks.iter().filter(|task| world.scenario.homes[**task as usize] != node).count();
     Node {
@@ -145,18 +134,17 @@ fn seen(world: &World, node: usize) -> Node {
         longest_left_ms: Some(left.fold(0.0, f64::max)),
         guests: foreign as u32,
         mem_total_bytes: machine.mem_bytes,
-        mem_available_bytes: machine.mem_bytes.saturating_sub(mem),
+        mem_available_bytes: machine.mem_bytes.saturating_sub(world.mem_bytes(&host.tasks)),
         link_bytes_per_sec: Some(world.scenario.hardware.link_bytes_per_sec),
         rtt_us: Some(world.scenario.hardware.rtt_us),
         ..Node::default()
     }
 }
 
-/// The input of the policy, with the nodes' and tasks' numbers in the simulation.
+/// The input of the policy, with the nodes' numbers in the simulation. A task's number is its PID.
 struct View {
     cluster: Cluster,
     numbers: Vec<usize>,
-    tasks: Vec<u32>,
 }
 
 impl Daemon {
@@ -177,9 +165,7 @@ impl Daemon {
     }
 
     fn remember(&mut self, world: &World, task: u32, from: usize, to: usize) {
-        let job = &world.scenario.jobs[task as usize];
-        let left_ms = left_ms(world, task) as u64;
-        self.recent.push(Recent { from, to, left_ms, mem_bytes: job.mem_bytes, at_us: world.now_us });
+        self.recent.push((UnderWay { demand: 1.0, ..under_way(world, task, from, to) }, world.now_us));
     }
 
     /// Records the start of a task whose home is here.
@@ -231,28 +217,26 @@ impl Daemon {
         let decisions = loadsched::decide(&view.cluster, world.scenario.settings);
         world.outcome.decisions += decisions.len() as u64;
         for decision in decisions {
-            if let Action::Move(to) = decision.action {
-                let task = view.tasks[decision.process];
-                if world.scenario.watched {
-                    for (node, number) in view.cluster.nodes.iter_mut().zip(&view.numbers) {
-                        node.name.clone_from(&world.scenario.hardware.nodes[*number].name);
-                    }
-                    let at_ms = world.now_us.saturating_sub(WARM_US) / 1000;
-                    let reason = decision.explain(&view.cluster);
-                    world.outcome.reasons.push((at_ms, task as usize, reason));
+            let Action::Move(to) = decision.action else { continue };
+            let task = decision.pid as u32;
+            if world.scenario.watched {
+                for (node, number) in view.cluster.nodes.iter_mut().zip(&view.numbers) {
+                    node.name.clone_from(&world.scenario.hardware.nodes[*number].name);
                 }
-                let rate = world.hosts[world.tasks[task as usize].node].rate;
-                if decision.reason == Reason::ToItsFiles {
-                    self.outcomes.gave_up(task as i32, rate * world.tasks[task as usize].demand);
-                }
-                let party =
-                    if let Reason::Parts(_) = decision.reason { world.party(task) } else { Vec::new() };
-                if world.begin(task, view.numbers[to]) {
-                    self.parts.extend(party);
-                    self.hoped.insert(task, (rate, decision.numbers.gain()));
-                } else {
-                    self.refused.push((task, world.now_us + REFUSED_US));
-                }
+                let at_ms = world.now_us.saturating_sub(WARM_US) / 1000;
+                let reason = decision.explain(&view.cluster);
+                world.outcome.reasons.push((at_ms, task as usize, reason));
+            }
+            let rate = world.hosts[world.tasks[task as usize].node].rate;
+            if decision.reason == Reason::ToItsFiles {
+                self.outcomes.gave_up(task as i32, rate * world.tasks[task as usize].demand);
+            }
+            let party = if let Reason::Parts(_) = decision.reason { world.party(task) } else { Vec::new() };
+            if world.begin(task, view.numbers[to]) {
+                self.parts.extend(party);
+                self.hoped.insert(task, (rate, decision.numbers.gain()));
+            } else {
+                self.refused.push((task, world.now_us + REFUSED_US));
             }
         }
     }
@@ -288,9 +272,9 @@ impl Daemon {
 
     fn view(&mut self, world: &mut World) -> View {
         let now_us = world.now_us;
-        self.recent.retain(|recent| now_us - recent.at_us < REMEMBERED_US);
+        self.recent.retain(|(_, at_us)| now_us - at_us < REMEMBERED_US);
         self.refused.retain(|(_, until_us)| *until_us > now_us);
-        let mut view = View { cluster: Cluster::default(), numbers: Vec::new(), tasks: Vec::new() };
+        let mut view = View { cluster: Cluster::default(), numbers: Vec::new() };
         view.cluster.dice = world.dice.random();
         view.cluster.home = Some(0);
         match world.scenario.known {
@@ -303,7 +287,6 @@ impl Daemon {
         for task in &self.own {
             let process = self.process(world, *task, &view.numbers, world.tasks[*task as usize].node);
             view.cluster.processes.push(process);
-            view.tasks.push(*task);
         }
         if self.own.iter().any(|task| world.tasks[*task as usize].kin.parent.is_some()) {
             take_parts(world, &mut view.cluster.processes);
@@ -325,11 +308,10 @@ impl Daemon {
         let flights = (0_u32..).zip(&world.tasks).filter(|(_, task)| !task.ended);
         view.cluster.under_way = flights
             .filter_map(|(index, task)| {
-                let mem_bytes = world.scenario.jobs[index as usize].mem_bytes;
                 let flight = task.flight?;
                 // A process that stands still in its move is on neither node.
                 let from = if task.node == usize::MAX { usize::MAX } else { position(flight.from) };
-                Some(under_way(from, position(flight.to), task, left_ms(world, index), mem_bytes))
+                Some(under_way(world, index, from, position(flight.to)))
             })
             .collect();
         view.cluster.nodes = view.numbers.iter().map(|node| std::mem::take(&mut nodes[*node])).collect();
@@ -362,20 +344,17 @@ impl Daemon {
         let position =
             |node: usize| view.numbers.iter().position(|other| *other == node).unwrap_or(usize::MAX);
         for index in &self.own {
-            let (task, job) = (&world.tasks[*index as usize], &world.scenario.jobs[*index as usize]);
-            if let Some(flight) = task.flight {
+            if let Some(flight) = world.tasks[*index as usize].flight {
                 let (from, to) = (position(flight.from), position(flight.to));
-                view.cluster.under_way.push(under_way(from, to, task, left_ms(world, *index), job.mem_bytes));
+                view.cluster.under_way.push(under_way(world, *index, from, to));
             }
         }
-        for recent in &self.recent {
+        for (recent, at_us) in &self.recent {
             view.cluster.under_way.push(UnderWay {
                 from: position(recent.from),
                 to: position(recent.to),
-                demand: 1.0,
-                left_ms: recent.left_ms,
-                mem_bytes: recent.mem_bytes,
-                arrived_ms: Some((world.now_us - recent.at_us) / 1000),
+                arrived_ms: Some((world.now_us - at_us) / 1000),
+                ..*recent
             });
         }
     }
@@ -425,6 +404,9 @@ impl Daemon {
     }
 }
 
-fn under_way(from: usize, to: usize, task: &Task, left_ms: f64, mem_bytes: u64) -> UnderWay {
-    UnderWay { from, to, demand: task.demand, left_ms: left_ms as u64, mem_bytes, arrived_ms: None }
+/// The move of a task, as the policy sees it.
+fn under_way(world: &World, task: u32, from: usize, to: usize) -> UnderWay {
+    let (demand, mem_bytes) =
+        (world.tasks[task as usize].demand, world.scenario.jobs[task as usize].mem_bytes);
+    UnderWay { from, to, demand, left_ms: left_ms(world, task) as u64, mem_bytes, arrived_ms: None }
 }

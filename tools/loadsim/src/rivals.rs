@@ -15,8 +15,7 @@ pub(crate) fn place(rule: Rule, turn: &mut usize, world: &mut World, home: usize
     let nodes = world.hosts.len();
     let needs = world.scenario.jobs[task as usize].mem_bytes;
     let free = |world: &World, node: usize| {
-        let there = world.hosts[node].tasks.iter().map(|task| world.scenario.jobs[*task as usize].mem_bytes);
-        world.scenario.hardware.nodes[node].mem_bytes >= there.sum::<u64>() + needs
+        world.scenario.hardware.nodes[node].mem_bytes >= world.mem_bytes(&world.hosts[node].tasks) + needs
     };
     match rule {
         Rule::Policy | Rule::OpenMosix => home,

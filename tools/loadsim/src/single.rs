@@ -1,14 +1,10 @@
 //! Runs one trace on one cluster.
 
-use crate::cluster::Hardware;
 use crate::engine::run;
 use crate::optimum;
 use crate::scenario::{Outcome, Scenario};
 use crate::stats::{mean, p99};
-use crate::trace::Job;
-use anyhow::Result;
 use command_line::output::aligned;
-use loadsched::Settings;
 use serde::Serialize;
 
 /// The results of a run.
@@ -34,15 +30,9 @@ pub struct Report {
     pub gossip_bytes: u64,
 }
 
-/// Simulates the trace. `change` sets what differs from a plain run.
-pub fn single<'a>(
-    hardware: &'a Hardware,
-    jobs: &'a [Job],
-    settings: &'a Settings,
-    change: impl FnOnce(&mut Scenario),
-) -> Result<(Report, Outcome)> {
-    let mut scenario = Scenario::new(hardware, jobs, settings)?;
-    change(&mut scenario);
+/// Simulates the trace.
+pub fn single(scenario: Scenario<'_>) -> (Report, Outcome) {
+    let Scenario { hardware, jobs, .. } = scenario;
     let outcome = run(scenario);
     let optimum_secs = optimum::makespan_ms(jobs, hardware) / 1000.0;
     let report = Report {
@@ -56,7 +46,7 @@ pub fn single<'a>(
         moved_bytes: outcome.moved_bytes as u64,
         gossip_bytes: outcome.gossip_bytes,
     };
-    Ok((report, outcome))
+    (report, outcome)
 }
 
 impl Report {

@@ -7,7 +7,7 @@ use loadsim::bench::returning::returning;
 use loadsim::bench::{bench, hops, name, steady};
 use loadsim::cluster::Hardware;
 use loadsim::scale::scale;
-use loadsim::scenario::Rule;
+use loadsim::scenario::{Rule, Scenario};
 use loadsim::single::single;
 use loadsim::trace::Job;
 
@@ -58,8 +58,7 @@ fn steady_habits_help() {
 fn the_same_seed_gives_the_same() {
     let (hardware, jobs) = Family::UnequalNodes.make(SEED);
     let settings = Settings::default();
-    let run =
-        |seed| single(&hardware, &jobs, &settings, |scenario| scenario.seed = seed).expect("its own nodes");
+    let run = |seed| single(Scenario::generated(&hardware, &jobs, &settings, seed));
     let (first, again) = (run(5), run(5));
     assert_eq!(first.1.slowdowns, again.1.slowdowns);
     assert_eq!(first.1.slowdowns.len(), jobs.len(), "all end");
@@ -71,7 +70,7 @@ fn twelve_jobs_on_nodes_of_one_one_and_two() {
     let mut hardware = Hardware::alike(3, 1.0);
     hardware.nodes[2].cpus = 2.0;
     let jobs: Vec<Job> = (1..=12).map(|length| Job { cpu_ms: length * 10_000, ..Job::default() }).collect();
-    let (report, _) = single(&hardware, &jobs, &Settings::default(), |_| {}).expect("its own nodes");
+    let (report, _) = single(Scenario::generated(&hardware, &jobs, &Settings::default(), 1));
     assert!(report.makespan_ratio < 1.15, "{report:?}");
 }
 

@@ -150,14 +150,10 @@ impl<'a> World<'a> {
             ..Task::default()
         };
         let speeds = scenario.hardware.nodes.iter().map(|node| node.speed * node.cpus.min(1.0));
+        let kin = relatives(scenario.jobs, scenario.hardware.most_cpus());
         let mut world = World {
             now_us: 0,
-            tasks: scenario
-                .jobs
-                .iter()
-                .zip(relatives(scenario.jobs, scenario.hardware.most_cpus()))
-                .map(task)
-                .collect(),
+            tasks: scenario.jobs.iter().zip(kin).map(task).collect(),
             hosts: (0..nodes).map(|_| host()).collect(),
             dice: StdRng::seed_from_u64(scenario.seed),
 
@@ -184,6 +180,11 @@ impl<'a> World<'a> {
     pub fn at(&mut self, after_us: u64, event: Event) {
         self.sequence += 1;
         self.queue.push(Reverse((self.now_us + after_us, self.sequence, event)));
+    }
+
+    /// The memory of these tasks together.
+    pub fn mem_bytes(&self, tasks: &[u32]) -> u64 {
+        tasks.iter().map(|task| self.scenario.jobs[*task as usize].mem_bytes).sum()
     }
 
     /// Makes the daemon of a node decide soon.
@@ -247,8 +248,7 @@ impl<'a> World<'a> {
         let call_secs = f64::from(self.scenario.hardware.rtt_us + 40) / 1e6;
         let jobs = self.scenario.jobs;
         let cpus = (machine.cpus - self.hosts[node].overhead).max(machine.cpus * 0.1);
-        let needed: u64 = self.hosts[node].tasks.iter().map(|task| jobs[*task as usize].mem_bytes).sum();
-        let paging = if needed > machine.mem_bytes { PAGING } else { 1.0 };
+        let paging = if self.mem_bytes(&self.hosts[node].tasks) > machine.mem_bytes { PAGING } else { 1.0 };
         let (mut rate, mut busy) = (machine.speed * cpus.min(1.0), 0.0);
         // A task that waits for files wants to run less, the faster it runs. A few iterations are near enough.
         for _ in 0..3 {
@@ -353,19 +353,14 @@ impl<'a> World<'a> {
 
     /// Begins to copy the memory of the task, and of those that move with it, to the target, if there is room.
     fn carry(&mut self, task: u32, to: usize) -> bool {
-        let jobs = self.scenario.jobs;
-        let party = self.party(task);
-        let sum =
-            |of: fn(&Job) -> u64, tasks: &[u32]| tasks.iter().map(|task| of(&jobs[*task as usize])).sum();
-        let needs: u64 = sum(|job| job.mem_bytes, &party);
-        let dirty: u64 = sum(|job| job.dirty_bytes_per_sec, &party);
+        let (hardware, party) = (self.scenario.hardware, self.party(task));
+        let needs = self.mem_bytes(&party);
+        let dirty: u64 =
+            party.iter().map(|task| self.scenario.jobs[*task as usize].dirty_bytes_per_sec).sum();
         let from = self.tasks[task as usize].node;
-        if sum(|job| job.mem_bytes, &self.hosts[to].tasks) + needs
-            > self.scenario.hardware.nodes[to].mem_bytes
-        {
+        if self.mem_bytes(&self.hosts[to].tasks) + needs > hardware.nodes[to].mem_bytes {
             return false;
         }
-        let hardware = self.scenario.hardware;
         let others = self.hosts[from].transfers.max(self.hosts[to].transfers);
         let link = hardware.link_bytes_per_sec as f64 / f64::from(others + 1);
         let again = (dirty as f64 / link).min(0.75);

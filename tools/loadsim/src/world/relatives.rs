@@ -84,14 +84,13 @@ fn members(world: &World, tasks: &[u32]) -> BTreeMap<i32, Member> {
     let member = |task: &u32| {
         let state = &world.tasks[*task as usize];
         let kin = &state.kin;
-        let demand = |task: &u32| world.tasks[*task as usize].demand;
         let here =
             world.family(*task).into_iter().filter(|one| world.tasks[*one as usize].node == state.node);
         let member = Member {
             pid: *task as i32,
             parent: kin.parent.map_or(-1, |parent| parent as i32),
             with: kin.with.map(|first| first as i32),
-            demand: here.map(|task| demand(&task)).sum(),
+            demand: here.map(|task| world.tasks[task as usize].demand).sum(),
             used_ms: state.whole_ms() as u64,
             starts: match kin.short_ms.max(kin.long_ms) {
                 ms if ms < LEAST_MS => Starts::Unknown,
@@ -126,8 +125,7 @@ pub fn take_parts(world: &World, processes: &mut [Process]) {
                 let all = || party.iter().map(|task| &world.tasks[*task as usize]);
                 process.demand = all().map(|task| task.demand).sum();
                 process.cpu_ms = all().map(Task::whole_ms).sum::<f64>() as u64;
-                process.mem_bytes =
-                    party.iter().map(|task| world.scenario.jobs[*task as usize].mem_bytes).sum();
+                process.mem_bytes = world.mem_bytes(&party);
                 process.expected_cpu_ms = None;
                 let calls = |task: &u32| {
                     world.scenario.jobs[*task as usize].home_calls_per_sec
