@@ -106,7 +106,7 @@ fn node_row(node: &NodeInfo) -> Vec<String> {
         node.speed.to_string(),
         format!("{:.2}", node.cpus),
         format!("{:.0}", node.cpu_pct),
-        quantity::bytes_short(node.mem_total_bytes.saturating_sub(node.mem_available_bytes)),
+        quantity::bytes_short(measures::used(node)),
         quantity::bytes_short(node.mem_total_bytes),
         node.guests_out.to_string(),
         node.guests_in.to_string(),

@@ -8,9 +8,10 @@ const REMEMBERED: usize = 600;
 const ALL: [Bars; 4] = [Bars::Load, Bars::Speed, Bars::Memory, Bars::Utilisation];
 
 /// The quantity that the bars of the nodes show.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum Bars {
     /// Load.
+    #[default]
     Load,
     /// Speed.
     Speed,

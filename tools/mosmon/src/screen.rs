@@ -2,7 +2,7 @@
 //! panics. While the monitor is stopped, the shell has it.
 
 use super::feed::{Feed, News};
-use super::monitor::{Effect, Link, Monitor};
+use super::monitor::{Effect, Monitor};
 use super::{signals, view};
 use api::{ApiError, ErrorKind, Request, Response};
 use command_line::arguments::Socket;
@@ -118,7 +118,7 @@ fn show(
                 News::Snapshot(snapshot) => monitor.heard(*snapshot),
                 News::Cluster(cluster) => monitor.heard_of_all(*cluster),
                 News::Queue(view) => monitor.queue = Some(*view),
-                News::Lost(error) => monitor.link = Link::Lost(error.why),
+                News::Lost(error) => monitor.lost = Some(error.why),
                 News::Answer(doing, answer) => monitor.answered(&doing, *answer),
             }
         }

@@ -31,11 +31,7 @@ struct Screen {
 }
 
 impl Screen {
-    fn start(daemon: &Daemon) -> Screen {
-        Screen::start_with(daemon, "")
-    }
-
-    fn start_with(daemon: &Daemon, options: &str) -> Screen {
+    fn start(daemon: &Daemon, options: &str) -> Screen {
         // The shell writes down its own PID, which mosmon takes over.
         let command = format!(
             "stty rows 30 cols 100; echo $$ > {}/pid; exec {MOSMON} {options}",
@@ -109,7 +105,7 @@ fn watching() -> Daemon {
 #[test]
 fn keys_reach_the_daemon_and_q_ends_it() {
     let daemon = watching();
-    let mut screen = Screen::start(&daemon);
+    let mut screen = Screen::start(&daemon, "");
     for wanted in [TAKEN, "processes", "xz -9 big"] {
         screen.wait_for(wanted);
     }
@@ -125,7 +121,7 @@ fn keys_reach_the_daemon_and_q_ends_it() {
 #[test]
 fn a_flag_brings_the_jobs_of_the_whole_cluster() {
     let daemon = watching();
-    let mut screen = Screen::start_with(&daemon, "--cluster");
+    let mut screen = Screen::start(&daemon, "--cluster");
     screen.wait_for("ELSEWHERE");
     screen.press("q");
     assert!(screen.end().success());
@@ -134,7 +130,7 @@ fn a_flag_brings_the_jobs_of_the_whole_cluster() {
 #[test]
 fn a_signal_ends_it_and_is_its_status() {
     let daemon = watching();
-    let screen = Screen::start(&daemon);
+    let screen = Screen::start(&daemon, "");
     screen.wait_for("xz -9 big");
     let pid = std::fs::read_to_string(daemon.folder().join("pid")).expect("told");
     let pid = nix::unistd::Pid::from_raw(pid.trim().parse().expect("a PID"));
@@ -149,7 +145,7 @@ fn a_daemon_that_goes_is_said() {
         // The stream breaks before it has begun.
         _ => Vec::new(),
     });
-    let mut screen = Screen::start(&daemon);
+    let mut screen = Screen::start(&daemon, "");
     // Only changes are sent to the terminal. This word appears where nothing stood before.
     screen.wait_for("trying");
     screen.press("q");
@@ -159,7 +155,7 @@ fn a_daemon_that_goes_is_said() {
 #[test]
 fn a_terminal_that_goes_takes_it_along() {
     let daemon = watching();
-    let screen = Screen::start(&daemon);
+    let screen = Screen::start(&daemon, "");
     screen.wait_for("xz -9 big");
     let pid = std::fs::read_to_string(daemon.folder().join("pid")).expect("told");
     // Killing script, which holds the other end of the terminal, is like closing a window.

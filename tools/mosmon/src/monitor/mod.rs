@@ -11,11 +11,12 @@ use ratatui::crossterm::event::{KeyCode, KeyEvent, KeyModifiers};
 const MAX_TYPED: usize = 128;
 
 /// A pane of the screen.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum Pane {
     /// The nodes.
     Nodes,
     /// The processes.
+    #[default]
     Processes,
     /// The migrations.
     Migrations,
@@ -95,17 +96,8 @@ pub enum Effect {
     Ask(Request, String),
 }
 
-/// State of the connection to the daemon.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Link {
-    /// Snapshots arrive.
-    Up,
-    /// No snapshots arrive, for this reason.
-    Lost(String),
-}
-
 /// The state of the monitor.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct Monitor {
     /// The last snapshot from the daemon.
     pub snapshot: Snapshot,
@@ -121,8 +113,8 @@ pub struct Monitor {
     pub graph: bool,
     /// The values for that graph.
     pub past: Past,
-    /// Whether snapshots arrive.
-    pub link: Link,
+    /// The reason why no snapshots arrive, if none do.
+    pub lost: Option<String>,
     /// The quantity that the bars show.
     pub bars: Bars,
     /// The pane on which the arrow keys act.
@@ -150,27 +142,7 @@ pub struct Monitor {
 impl Monitor {
     /// A monitor that shows this snapshot.
     pub fn new(snapshot: Snapshot) -> Monitor {
-        Monitor {
-            snapshot,
-            whole: false,
-            unanswered: Vec::new(),
-            queue: None,
-            order: Order::default(),
-            graph: false,
-            past: Past::default(),
-            link: Link::Up,
-            bars: Bars::Load,
-            pane: Pane::Processes,
-            dead: false,
-            totals: false,
-            standing: false,
-            filter: String::new(),
-            prompt: None,
-            popup: None,
-            message: String::new(),
-            chosen: None,
-            scrolled: [0; 4],
-        }
+        Monitor { snapshot, ..Monitor::default() }
     }
 
     /// Whether the batch queue stands in the place of the other panes.
@@ -213,10 +185,11 @@ impl Monitor {
     /// The row of the chosen process.
     pub fn row(&self) -> Option<usize> {
         let processes = self.processes();
-        let chosen = self.chosen.as_ref();
-        let found =
-            processes.iter().position(|p| chosen.is_some_and(|(home, pid)| (&p.home, &p.pid) == (home, pid)));
-        found.or(if processes.is_empty() { None } else { Some(0) })
+        processes.iter().position(|process| self.is_chosen(process)).or((!processes.is_empty()).then_some(0))
+    }
+
+    fn is_chosen(&self, process: &ProcessInfo) -> bool {
+        self.chosen.as_ref().is_some_and(|(home, pid)| (&process.home, &process.pid) == (home, pid))
     }
 
     /// The chosen process.
@@ -243,11 +216,8 @@ impl Monitor {
         self.past.add(&snapshot.nodes);
         self.unanswered.clear();
         self.snapshot = snapshot;
-        self.link = Link::Up;
-        let alive = self.chosen.as_ref().is_some_and(|(home, pid)| {
-            self.snapshot.processes.iter().any(|process| (&process.home, &process.pid) == (home, pid))
-        });
-        if !alive && self.chosen.is_some() {
+        self.lost = None;
+        if self.chosen.is_some() && !self.snapshot.processes.iter().any(|process| self.is_chosen(process)) {
             self.choose(row.unwrap_or(0));
         }
     }

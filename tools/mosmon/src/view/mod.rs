@@ -1,6 +1,6 @@
 //! Draws the monitor at any size: panes shrink, and columns that do not fit are left out.
 
-use super::monitor::{Link, Monitor, Pane, Popup, Prompt};
+use super::monitor::{Monitor, Pane, Popup, Prompt};
 use command_line::output::clean;
 use ratatui::Frame;
 use ratatui::layout::{Constraint, Layout, Rect};
@@ -124,20 +124,20 @@ pub fn draw(monitor: &Monitor, palette: &Palette, frame: &mut Frame<'_>) {
 fn headline(monitor: &Monitor, palette: Palette) -> Line<'static> {
     let snapshot = &monitor.snapshot;
     let mut spans = vec![Span::styled(format!(" {} ", clean(&snapshot.node)), palette.head())];
-    if let Link::Lost(why) = &monitor.link {
+    if let Some(why) = &monitor.lost {
         let text = format!(" the daemon does not answer: {}; trying again", clean(why));
         spans.push(Span::styled(text, palette.bad()));
         return Line::from(spans);
     }
     let count = |state: &str| snapshot.nodes.iter().filter(|node| node.state == state).count();
-    spans.push(Span::raw(format!(" {} up", plural(count("up"), "node"))));
+    spans.push(Span::raw(format!(" {} up", plural(count("up"), "node", "nodes"))));
     for (state, style) in [("suspect", palette.busy()), ("down", palette.bad())] {
         if count(state) > 0 {
             spans.push(Span::styled(format!(", {} {state}", count(state)), style));
         }
     }
     let away = snapshot.processes.iter().filter(|process| process.home != process.node).count();
-    spans.push(Span::raw(format!(" · {}, ", plural_es(snapshot.processes.len()))));
+    spans.push(Span::raw(format!(" · {}, ", plural(snapshot.processes.len(), "process", "processes"))));
     spans.push(Span::styled(format!("{away} away"), palette.away()));
     let moving = monitor.in_flight().count();
     if moving > 0 {
@@ -155,12 +155,8 @@ fn headline(monitor: &Monitor, palette: Palette) -> Line<'static> {
     Line::from(spans)
 }
 
-fn plural(n: usize, word: &str) -> String {
-    format!("{n} {word}{}", if n == 1 { "" } else { "s" })
-}
-
-fn plural_es(n: usize) -> String {
-    format!("{n} process{}", if n == 1 { "" } else { "es" })
+fn plural(n: usize, one: &str, many: &str) -> String {
+    format!("{n} {}", if n == 1 { one } else { many })
 }
 
 /// The last line: the prompt, the last answer, or the most important keys.

@@ -148,17 +148,15 @@ fn lying(
 
 /// Switches of a node, and whether its figures are old.
 fn remarks(node: &NodeInfo) -> String {
-    let mut words = Vec::new();
-    if node.blocked {
-        words.push("block".to_string());
-    }
-    let switches =
-        [(node.stay, "stay"), (node.lstay, "lstay"), (node.quiet, "quiet"), (node.draining, "drain")];
-    words.extend(switches.iter().filter(|(on, _)| *on).map(|(_, word)| word.to_string()));
-    if node.state != "down" && node.age_ms > 10_000 {
-        words.push("old".into());
-    }
-    words.join(" ")
+    let remarks = [
+        (node.blocked, "block"),
+        (node.stay, "stay"),
+        (node.lstay, "lstay"),
+        (node.quiet, "quiet"),
+        (node.draining, "drain"),
+        (node.state != "down" && node.age_ms > 10_000, "old"),
+    ];
+    Vec::from_iter(remarks.into_iter().filter_map(|(is_so, word)| is_so.then_some(word))).join(" ")
 }
 
 /// Totals of all nodes that are not down.

@@ -94,7 +94,7 @@ fn help_prompts_and_answers_are_seen() {
     monitor.popup = Some(Popup::Text("blockers".into(), vec!["fd 5: a TCP connection".into()]));
     assert!(drawn(&monitor, 60, 20).contains("fd 5: a TCP connection"));
     monitor.popup = None;
-    monitor.link = Link::Lost("gone".into());
+    monitor.lost = Some("gone".into());
     assert!(drawn(&monitor, 100, 30).contains("does not answer: gone"));
 }
 
