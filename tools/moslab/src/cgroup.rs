@@ -51,23 +51,16 @@ impl CpuController {
     /// Finds the controller among the mounts of this process.
     pub fn find() -> Option<CpuController> {
         let mounts = fs::read_to_string("/proc/self/mounts").ok()?;
-        let found = find_in(&mounts);
-        found.filter(|controller| match controller {
+        find_in(&mounts).filter(|controller| match controller {
             CpuController::V1(_) => true,
-            CpuController::V2(root) => fs::read_to_string(root.join("cgroup.controllers"))
-                .is_ok_and(|list| list.split_ascii_whitespace().any(|c| c == "cpu")),
+            CpuController::V2(root) => lists_cpu(&root.join("cgroup.controllers")),
         })
-    }
-
-    fn root(&self) -> &Path {
-        match self {
-            CpuController::V1(root) | CpuController::V2(root) => root,
-        }
     }
 
     /// The path of the lab's group.
     pub fn lab_dir(&self, lab: &str) -> PathBuf {
-        self.root().join(format!("moslab-{lab}"))
+        let (CpuController::V1(root) | CpuController::V2(root)) = self;
+        root.join(format!("moslab-{lab}"))
     }
 
     /// Makes the lab's group, in which each node gets its own groups.
@@ -129,9 +122,11 @@ fn find_in(mounts: &str) -> Option<CpuController> {
 
 fn delegate_cpu(dir: &Path) -> Result<()> {
     let file = dir.join("cgroup.subtree_control");
-    let has = fs::read_to_string(&file)
-        .is_ok_and(|list| list.split_ascii_whitespace().any(|controller| controller == "cpu"));
-    if has { Ok(()) } else { write(&file, "+cpu") }
+    if lists_cpu(&file) { Ok(()) } else { write(&file, "+cpu") }
+}
+
+fn lists_cpu(file: &Path) -> bool {
+    fs::read_to_string(file).is_ok_and(|list| list.split_ascii_whitespace().any(|name| name == "cpu"))
 }
 
 fn make(dir: &Path) -> Result<()> {

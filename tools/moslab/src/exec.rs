@@ -9,7 +9,7 @@ use super::cgroup::NodeGroups;
 use super::identity::ProcessId;
 use super::place::Place;
 use super::state::LabState;
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result, ensure};
 use api::advice::advised;
 use nix::errno::Errno;
 use nix::sched::{CloneFlags, setns};
@@ -27,9 +27,7 @@ const PASSED: [Signal; 6] =
 /// Runs the command and returns its exit status, or 128+N if signal N ended it. `unlimited`: the command does not count
 /// against the node's share of the CPUs.
 pub fn exec(place: &Place, node: &str, user: &str, unlimited: bool, command: &[OsString]) -> Result<u8> {
-    if !nix::unistd::geteuid().is_root() {
-        bail!(advised("only root can enter a node", "run moslab as root"));
-    }
+    ensure!(nix::unistd::geteuid().is_root(), advised("only root can enter a node", "run moslab as root"));
     let state = LabState::of_running(place)?;
     let (node, init) = state.running_node(node)?;
     let group = match state.cgroups.first() {
@@ -65,9 +63,7 @@ fn enter(init: ProcessId) -> Result<()> {
     };
     let files = kinds.into_iter().map(open).collect::<std::io::Result<Vec<_>>>();
     let files = files.context("the node has just gone")?;
-    if !init.alive() {
-        bail!("the node has just gone");
-    }
+    ensure!(init.alive(), "the node has just gone");
     for (file, flag) in files {
         setns(file, flag).context("the node's namespaces cannot be entered")?;
     }

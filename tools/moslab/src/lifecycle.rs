@@ -2,18 +2,19 @@
 
 use super::binaries::own_program;
 use super::control::{self, Order};
+use super::node::mounts;
 use super::place::{self, MAX_NODES, Place};
 use super::state::LabState;
 use super::supervisor::Options;
 use super::{binaries, login, sweep, wait};
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result, bail, ensure};
 use api::advice::advised;
 use nix::sys::signal::Signal;
 use nix::sys::signalfd::{SfdFlags, SignalFd};
 use std::fs;
 use std::io::{BufRead, BufReader, Write};
 use std::os::fd::AsFd;
-use std::process::{Child, ChildStdin, ChildStdout, Stdio};
+use std::process::{Child, ChildStdout, Stdio};
 use std::time::Duration;
 
 // The options of `moslab up`. A doc comment here would become the text of its help.
@@ -48,24 +49,21 @@ pub struct LabSpec {
 /// A lab that is up. It ends with this process unless this value is released.
 #[derive(Debug)]
 pub struct Started {
+    /// The supervisor, which ends the lab at the end of its input.
     keeper: Child,
-    tie: Option<ChildStdin>,
     /// Options that could not be honoured, in words.
     pub notes: Vec<String>,
 }
 
 impl Started {
     /// Lets the lab outlive this process.
-    pub fn release(mut self) -> Result<()> {
-        if let Some(mut tie) = self.tie.take() {
-            tie.write_all(b"release\n")?;
-        }
-        Ok(())
+    pub fn release(self) -> Result<()> {
+        Ok(self.keeper.stdin.context("the keeper has no input")?.write_all(b"release\n")?)
     }
 
     /// Ends the lab and waits until it is gone.
     pub fn end(mut self, place: &Place) -> Result<()> {
-        drop(self.tie.take());
+        // This closes the input first.
         self.keeper.wait()?;
         sweep::sweep_locked(place)
     }
@@ -85,19 +83,14 @@ pub fn up(place: &Place, spec: &LabSpec, signals: Option<&SignalFd>) -> Result<S
         own_cpus: if spec.own_cpus { divide(&linux::sched::allowed(), spec.nodes)? } else { Vec::new() },
         mem: memories(spec)?,
         settings: settings(spec)?,
-        shared: spec
-            .shared
-            .iter()
-            .map(|folder| super::node::mounts::shareable(folder))
-            .collect::<Result<_>>()?,
+        shared: spec.shared.iter().map(|folder| mounts::shareable(folder)).collect::<Result<_>>()?,
         bandwidth: spec.bandwidth.clone(),
         round_trip: spec.round_trip,
         binaries: binaries::folder()?,
         user: login::ordinary_user()?,
     };
-    let mut keeper = claim(place, &options)?;
-    let (tie, said) = (keeper.stdin.take(), keeper.stdout.take());
-    let mut started = Started { keeper, tie, notes: Vec::new() };
+    let mut started = Started { keeper: claim(place, &options)?, notes: Vec::new() };
+    let said = started.keeper.stdout.take();
     match said.context("the keeper has no output").and_then(|said| follow(&mut started, said, signals)) {
         Ok(()) => Ok(started),
         Err(error) => {
@@ -250,9 +243,7 @@ pub fn end_when_asked(place: &Place, signals: SignalFd) {
 
 /// Ends a lab. Returns whether there was one: a missing lab is no error, but the user is told.
 pub fn down(place: &Place) -> Result<bool> {
-    if !nix::unistd::geteuid().is_root() {
-        bail!(advised("only root can end a lab", "run moslab as root"));
-    }
+    ensure!(nix::unistd::geteuid().is_root(), advised("only root can end a lab", "run moslab as root"));
     if !sweep::anything_left(place) {
         return Ok(false);
     }

@@ -6,6 +6,7 @@
 use anyhow::{Context, Result, bail};
 use api::advice::advised;
 use nix::fcntl::{Flock, FlockArg};
+use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::net::Ipv4Addr;
 use std::os::unix::fs::MetadataExt;
@@ -136,16 +137,9 @@ pub fn remove_empty_parents() {
 }
 
 /// Names of all labs that have a folder here, running or not.
-pub fn existing() -> Vec<String> {
-    let mut names: Vec<String> = [RUN, FILES]
-        .iter()
-        .filter_map(|parent| fs::read_dir(parent).ok())
-        .flat_map(|entries| entries.flatten())
-        .filter_map(|entry| entry.file_name().into_string().ok())
-        .collect();
-    names.sort();
-    names.dedup();
-    names
+pub fn existing() -> BTreeSet<String> {
+    let entries = [RUN, FILES].into_iter().flat_map(fs::read_dir).flatten().flatten();
+    entries.filter_map(|entry| entry.file_name().into_string().ok()).collect()
 }
 
 #[cfg(test)]

@@ -95,9 +95,7 @@ pub fn main(place: Place, options: Options) -> Result<u8> {
 
 fn say(line: &str) {
     // Once the starting command has gone, nobody reads this output.
-    let mut out = std::io::stdout().lock();
-    let _ = writeln!(out, "{}", line.replace('\n', " "));
-    let _ = out.flush();
+    let _ = writeln!(std::io::stdout(), "{}", line.replace('\n', " "));
 }
 
 impl Keeper {
@@ -137,7 +135,8 @@ impl Keeper {
         for index in 0..self.state.nodes.len() {
             self.start_node(index)?;
         }
-        self.await_joined()?;
+        let (count, until) = (self.state.nodes.len(), Instant::now() + JOIN_PATIENCE);
+        (0..count).try_for_each(|index| self.await_daemon(index, count, until))?;
         let listener = UnixListener::bind(self.place.control_socket())?;
         self.state.phase = "up".into();
         self.state.save(&self.place)?;
@@ -196,6 +195,7 @@ impl Keeper {
             _ => None,
         };
         let peers = self.state.nodes.iter().filter(|peer| peer.number != node.number);
+        let shared = |folder: &PathBuf| (self.place.shared_dir(folder), folder.clone());
         Ok(NodeConfig {
             name: node.name.clone(),
             address: node.address,
@@ -209,12 +209,7 @@ impl Keeper {
             own_cpus: node.own_cpus.clone(),
             mem: self.options.mem.get(index).cloned(),
             settings: self.options.settings.clone(),
-            shared: self
-                .options
-                .shared
-                .iter()
-                .map(|folder| (self.place.shared_dir(folder), folder.clone()))
-                .collect(),
+            shared: self.options.shared.iter().map(shared).collect(),
             job_group: cgroup::job_group(self.place.name(), &node.name),
         })
     }
@@ -262,14 +257,6 @@ impl Keeper {
         net::attach(&config.name, init, island, config.bandwidth.as_deref(), self.delay.as_ref())?;
         writeln!(orders, "network")?;
         expect(said, "ready")?;
-        Ok(())
-    }
-
-    fn await_joined(&mut self) -> Result<()> {
-        let until = Instant::now() + JOIN_PATIENCE;
-        for index in 0..self.state.nodes.len() {
-            self.await_daemon(index, self.state.nodes.len(), until)?;
-        }
         Ok(())
     }
 

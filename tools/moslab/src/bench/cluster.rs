@@ -10,10 +10,12 @@ use crate::state::LabState;
 use anyhow::{Context, Result, bail};
 use api::client::Client;
 use api::{CheckpointInfo, MigrateRequest, Request, Response};
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
 use std::cell::Cell;
 use std::net::Ipv4Addr;
 use std::path::PathBuf;
-use std::process::{Command, Stdio};
+use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
 /// Limit of a move, ms: a longer one has failed.
@@ -33,6 +35,11 @@ fn set_balance(init: i32, on: bool) -> Result<()> {
     let set = Request::PolicySet { key: "balance".into(), value: value.into() };
     Client::connect(Some(&daemon::socket(init)))?.call(&set)?;
     Ok(())
+}
+
+/// Signals a command of [`Cluster::exec`], unless it has ended. `moslab exec` passes the signal on.
+pub fn signal(command: &Child, signal: Signal) {
+    let _ = kill(Pid::from_raw(command.id() as i32), signal);
 }
 
 /// A move as seen by the client that asked for it.

@@ -6,7 +6,7 @@
 
 use clap::ValueEnum;
 use serde::Serialize;
-use std::sync::OnceLock;
+use std::sync::LazyLock;
 
 /// Size of a page, bytes.
 pub const PAGE: usize = 4096;
@@ -73,7 +73,8 @@ pub fn fill_page(page: &mut [u8], kind: Kind, seed: u64, number: u64) {
 
 /// Fills a page with lines as a program logs them: a number, then words of which some are frequent.
 fn fill_with_text(page: &mut [u8], numbers: &mut Numbers) {
-    let words = words();
+    static LIST: LazyLock<Vec<String>> = LazyLock::new(|| (0..WORDS as u64).map(word).collect());
+    let words = LIST.as_slice();
     let mut at = 0;
     let mut left_in_line = 0;
     while at < page.len() {
@@ -101,11 +102,6 @@ fn put(page: &mut [u8], at: usize, bytes: &[u8]) -> usize {
     let room = bytes.len().min(page.len() - at);
     page[at..at + room].copy_from_slice(&bytes[..room]);
     room
-}
-
-fn words() -> &'static [String] {
-    static LIST: OnceLock<Vec<String>> = OnceLock::new();
-    LIST.get_or_init(|| (0..WORDS as u64).map(word).collect())
 }
 
 fn word(number: u64) -> String {

@@ -2,9 +2,8 @@
 //! affects both alike.
 
 use super::cluster::{Asked, Cluster};
-use super::memory::Kind;
 use super::observe::{Cost, Watch};
-use super::raw::{self, RawCopy};
+use super::raw::RawCopy;
 use super::record::{self, Record};
 use super::report::Report;
 use super::stats;
@@ -59,7 +58,7 @@ impl Moved {
 
     /// The longest gap in the victim's clock, milliseconds.
     pub fn felt_ms(&self) -> f64 {
-        self.record.longest_gap_ms(self.asked.from_ns, self.until_ns())
+        self.record.longest_gap_ms(self.asked.from_ns, after_ns(&self.asked))
     }
 
     /// The freeze, ms: the longest gap, less that of the twin.
@@ -70,12 +69,8 @@ impl Moved {
     /// All gaps in the victim's clock during the move, less those of the twin, ms. They contain the freeze, the waits
     /// for pages that came late, and the waits for a CPU that the mover had.
     pub fn held_up_ms(&self) -> f64 {
-        let all = self.record.gaps_ms(self.asked.from_ns, self.until_ns());
+        let all = self.record.gaps_ms(self.asked.from_ns, after_ns(&self.asked));
         record::freeze_ms(all, self.twin_ms.map_or(0.0, |(_, all)| all))
-    }
-
-    fn until_ns(&self) -> u64 {
-        after_ns(&self.asked)
     }
 }
 
@@ -145,12 +140,6 @@ impl Runs {
             Ok(run)
         };
         (0..repeat).map(run).collect::<Result<Vec<_>>>().map(Runs)
-    }
-
-    /// Compares moves of a victim with raw copies of as many bytes as it has memory.
-    pub fn of(cluster: &Cluster, repeat: u32, once: bool, spec: &Spec, look: Look) -> Result<Runs> {
-        let (bytes, kind): (u64, Kind) = (spec.size_mib << 20, spec.raw_kind());
-        Runs::make(repeat, once, || raw::copy(cluster, bytes, kind), || out(cluster, spec, look))
     }
 
     /// All moves of all runs.

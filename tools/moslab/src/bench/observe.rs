@@ -42,7 +42,7 @@ impl Watch {
     pub fn start(cluster: &Cluster, victim: i32) -> Watch {
         let folders = [cluster.proc_folder(1), cluster.proc_folder(2)];
         let ended = Arc::new(AtomicBool::new(false));
-        let mut seen = Seen::new(victim);
+        let mut seen = Seen { victim, ..Seen::default() };
         // The first look is over when this function returns. It shows the state before the move.
         seen.look(&folders);
         let looks = std::thread::spawn({
@@ -77,6 +77,7 @@ pub fn cpu_beside_ms(cluster: &Cluster, victim: i32) -> f64 {
 /// Identifies a process by its node, its PID there, and its start time.
 type Key = (usize, i32, u64);
 
+#[derive(Default)]
 struct Seen {
     victim: i32,
     /// First and last CPU time of each process, ticks.
@@ -86,10 +87,6 @@ struct Seen {
 }
 
 impl Seen {
-    fn new(victim: i32) -> Seen {
-        Seen { victim, ticks: HashMap::new(), memory: Vec::new() }
-    }
-
     fn look(&mut self, folders: &[PathBuf; 2]) {
         let first = self.memory.is_empty();
         let mut memory = [0; 2];
@@ -172,9 +169,8 @@ mod tests {
 
     #[test]
     fn what_was_before_does_not_count() {
-        let mut seen = Seen::new(5);
-        seen.ticks = HashMap::from([((0, 1, 1), (100, 130)), ((1, 2, 2), (0, 7))]);
-        seen.memory = vec![[10, 50], [40, 20], [30, 30]];
+        let ticks = HashMap::from([((0, 1, 1), (100, 130)), ((1, 2, 2), (0, 7))]);
+        let seen = Seen { victim: 5, ticks, memory: vec![[10, 50], [40, 20], [30, 30]] };
         let cost = seen.cost().expect("looks");
         assert_eq!((cost.cpu_ms, cost.extra_bytes), (370.0, [30, 0]));
     }

@@ -1,8 +1,9 @@
 //! The raw copy: one TCP stream from warm memory into fresh memory. No move that copies all memory can be faster.
 
-use super::cluster::Cluster;
+use super::cluster::{Cluster, signal};
 use super::memory::{Kind, filled};
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result, bail, ensure};
+use nix::sys::signal::Signal;
 use nix::time::{ClockId, clock_gettime};
 use serde::{Deserialize, Serialize};
 use std::io::{BufRead, BufReader, Read, Write};
@@ -106,18 +107,13 @@ pub fn copy(cluster: &Cluster, bytes: u64, kind: Kind) -> Result<RawCopy> {
         _ => bail!("the receiver of the raw copy does not listen"),
     });
     if copied.is_err() {
-        // The receiver would wait for a sender that does not come. `moslab exec` passes the signal on.
-        let _ = nix::sys::signal::kill(
-            nix::unistd::Pid::from_raw(receiver.id() as i32),
-            nix::sys::signal::Signal::SIGTERM,
-        );
+        // The receiver would wait for a sender that does not come.
+        signal(&receiver, Signal::SIGTERM);
     }
     let received = next_line(&mut said);
     let status = receiver.wait()?;
     let sent = copied?;
-    if !status.success() {
-        bail!("the receiver of the raw copy ended with {status}");
-    }
+    ensure!(status.success(), "the receiver of the raw copy ended with {status}");
     let received: RawCopy = serde_json::from_str(&received?)?;
     Ok(RawCopy { ms: sent.ms, cpu_ms: sent.cpu_ms + received.cpu_ms })
 }
@@ -128,9 +124,7 @@ fn send(cluster: &Cluster, address: &str, bytes: &str, kind: Kind) -> Result<Raw
         .args(["moslab", "__raw-send", address, bytes, &kind.to_string()])
         .stderr(Stdio::inherit())
         .output()?;
-    if !sent.status.success() {
-        bail!("the sender of the raw copy ended with {}", sent.status);
-    }
+    ensure!(sent.status.success(), "the sender of the raw copy ended with {}", sent.status);
     serde_json::from_slice(&sent.stdout).context("the sender of the raw copy said something else")
 }
 

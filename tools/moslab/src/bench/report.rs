@@ -24,9 +24,7 @@ impl Report {
     fn of(value: &Value) -> Report {
         let mut numbers = BTreeMap::new();
         collect("", value, &mut numbers);
-        NO_FIGURES.iter().for_each(|name| {
-            numbers.remove(*name);
-        });
+        numbers.retain(|name, _| !NO_FIGURES.contains(&name.as_str()));
         Report(numbers)
     }
 

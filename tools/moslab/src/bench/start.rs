@@ -1,6 +1,6 @@
 //! Measures the time from a program's start to its end, as its parent sees it.
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result, ensure};
 use std::process::{Command, Stdio};
 use std::time::Instant;
 
@@ -22,9 +22,7 @@ pub fn start_time(arguments: &StartTime) -> Result<u8> {
     for run in 0..WARM_UP + STARTS {
         let started = Instant::now();
         let status = Command::new(program).args(rest).stdin(Stdio::null()).status()?;
-        if !status.success() {
-            bail!("it ended with {status}");
-        }
+        ensure!(status.success(), "it ended with {status}");
         if run >= WARM_UP {
             times.push(started.elapsed().as_secs_f64() * 1e3);
         }

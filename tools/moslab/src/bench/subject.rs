@@ -1,12 +1,11 @@
 //! A victim as the benchmark handles it: its kind, its start, its output and its end.
 
-use super::cluster::Cluster;
+use super::cluster::{Cluster, signal};
 use super::memory::{Kind, PAGE};
 use super::record::Record;
 use crate::wait;
 use anyhow::{Context, Result, bail};
-use nix::sys::signal::{Signal, kill};
-use nix::unistd::Pid;
+use nix::sys::signal::Signal;
 use serde::Serialize;
 use std::fs;
 use std::path::PathBuf;
@@ -197,7 +196,7 @@ impl<'a> Subject<'a> {
 
     /// Makes the victim change 5 % of its pages, and waits until it has.
     pub fn change(&mut self) -> Result<()> {
-        self.signal(Signal::SIGUSR1);
+        signal(&self.child, Signal::SIGUSR1);
         self.await_word("changed").map(drop)
     }
 
@@ -211,7 +210,7 @@ impl<'a> Subject<'a> {
 
     /// Ends the victim. Returns an error if its memory has wrong contents.
     pub fn end(mut self) -> Result<Record> {
-        self.signal(Signal::SIGTERM);
+        signal(&self.child, Signal::SIGTERM);
         let status = self.await_end(PATIENCE)?;
         let said = self.word("record ")?;
         let said = said.with_context(|| format!("the victim ended with {status} and told nothing"))?;
@@ -221,11 +220,6 @@ impl<'a> Subject<'a> {
             None if !status.success() => bail!("the victim ended with {status}"),
             None => Ok(record),
         }
-    }
-
-    fn signal(&self, signal: Signal) {
-        // If the victim has ended by itself, the function that waits for it reports that.
-        let _ = kill(Pid::from_raw(self.child.id() as i32), signal);
     }
 
     fn await_end(&mut self, patience: Duration) -> Result<ExitStatus> {
@@ -238,7 +232,7 @@ impl Drop for Subject<'_> {
     fn drop(&mut self) {
         if matches!(self.child.try_wait(), Ok(None)) {
             // SIGQUIT is a signal that the victim does not handle. If it still runs after that, the lab's end kills it.
-            self.signal(Signal::SIGQUIT);
+            signal(&self.child, Signal::SIGQUIT);
             let _ = self.await_end(Duration::from_secs(5));
         }
         let _ = fs::remove_file(&self.output);

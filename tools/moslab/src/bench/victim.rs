@@ -64,7 +64,7 @@ pub fn victim(arguments: &Victim) -> Result<u8> {
     let share_bytes = (bytes / PAGE / threads).max(1) * PAGE;
     let mut parts = memory[aligned..aligned + bytes].chunks_exact_mut(share_bytes).take(threads);
     let own = parts.next().context("a victim has at least one page")?;
-    let shared = Shared {
+    let shared = &Shared {
         kind: arguments.kind,
         seed: arguments.seed,
         rate: arguments.dirty / u64::from(arguments.threads),
@@ -72,16 +72,9 @@ pub fn victim(arguments: &Victim) -> Result<u8> {
         ended: AtomicBool::new(false),
     };
     let record = std::thread::scope(|scope| -> Result<Record> {
-        let helpers: Vec<_> = (1..)
-            .zip(parts)
-            .map(|(n, part)| {
-                scope.spawn({
-                    let shared = &shared;
-                    move || helper(part, shared, n)
-                })
-            })
-            .collect();
-        let record = first_thread(own, &shared, arguments, &signals);
+        let helpers = (1..).zip(parts).map(|(n, part)| scope.spawn(move || helper(part, shared, n)));
+        let helpers = Vec::from_iter(helpers);
+        let record = first_thread(own, shared, arguments, &signals);
         shared.ended.store(true, Ordering::Relaxed);
         let mut record = record?;
         for helper in helpers {
@@ -106,9 +99,7 @@ struct Shared {
 }
 
 fn say(line: &str) -> Result<()> {
-    let mut out = std::io::stdout().lock();
-    writeln!(out, "{line}")?;
-    Ok(out.flush()?)
+    Ok(writeln!(std::io::stdout(), "{line}")?)
 }
 
 /// Unix time in nanoseconds.

@@ -45,11 +45,8 @@ impl<'a> Worker<'a> {
 
     /// Sends a line, and waits for the answer.
     pub fn ask(&mut self, line: &str) -> Result<String> {
-        self.child
-            .stdin
-            .as_ref()
-            .context("the worker has no input")?
-            .write_all(format!("{line}\n").as_bytes())?;
+        let input = self.child.stdin.as_mut().context("the worker has no input")?;
+        input.write_all(format!("{line}\n").as_bytes())?;
         self.answer()
     }
 

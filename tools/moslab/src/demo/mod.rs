@@ -154,7 +154,7 @@ impl Demo {
     /// Runs the same commands without migration, as many at a time as there are CPUs, before the jobs start. Returns
     /// the time that they took.
     fn run_plainly(&self, lines: &[Line]) -> Result<Duration> {
-        let prepared = self.on_node1(&self.user, &in_folder(jobs::PREPARE))?;
+        let prepared = self.on_node1(&in_folder(jobs::PREPARE))?;
         if !prepared.status.success() {
             let said = String::from_utf8_lossy(&prepared.stderr).into_owned();
             bail!("the inputs cannot be prepared ({}): {}", prepared.status, said.trim());
@@ -180,32 +180,27 @@ impl Demo {
 
     /// Starts a command line in the jobs' folder on node 1, as the user.
     fn spawn(&self, command: &str, unlimited: bool) -> Result<Child> {
-        let mut exec = self.exec(&self.user, unlimited);
-        exec.args(["sh", "-c", &in_folder(command)]);
-        exec.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::piped());
-        exec.spawn().context("moslab exec cannot be started")
+        let mut shell = self.shell(&in_folder(command), unlimited);
+        shell.stdout(Stdio::null()).stderr(Stdio::piped()).spawn().context("moslab exec cannot be started")
     }
 
-    fn exec(&self, user: &str, unlimited: bool) -> Command {
+    /// A shell of the user's on node 1, for one command line.
+    fn shell(&self, command: &str, unlimited: bool) -> Command {
         let mut exec = own_program();
-        exec.args(["exec", "--name", self.place.name(), "--user", user]);
-        if unlimited {
-            exec.arg("--unlimited");
-        }
-        exec.args([self.nodes[0].as_str(), "--"]);
+        exec.args(["exec", "--name", self.place.name(), "--user", &self.user]);
+        exec.args(unlimited.then_some("--unlimited"));
+        exec.args([self.nodes[0].as_str(), "--", "sh", "-c", command]).stdin(Stdio::null());
         exec
     }
 
-    fn on_node1(&self, user: &str, command: &str) -> Result<Output> {
-        let mut exec = self.exec(user, true);
-        exec.args(["sh", "-c", command]).stdin(Stdio::null());
-        exec.output().context("moslab exec cannot be started")
+    fn on_node1(&self, command: &str) -> Result<Output> {
+        self.shell(command, true).output().context("moslab exec cannot be started")
     }
 
     /// Runs a command of the user's on node 1, which has to succeed, and prints its output.
     fn must(&mut self, command: &str) -> bool {
         self.story.tell(&format!("$ {command}"));
-        let output = match self.on_node1(&self.user, command) {
+        let output = match self.on_node1(command) {
             Ok(output) => output,
             Err(error) => {
                 self.failures.push(format!("`{command}`: {error:#}"));
@@ -267,10 +262,9 @@ impl Demo {
             let here = seen.job(BY_HAND).map(|process| process.node.clone()).unwrap_or_default();
             let target = self.nodes.iter().skip(1).find(|node| **node != here).cloned();
             let Some(target) = target else { return };
-            if !self.must(&format!("migrate job:{BY_HAND} {target}")) {
-                return;
-            }
-            if watch.look_now().moved_by_hand(BY_HAND) {
+            if !self.must(&format!("migrate job:{BY_HAND} {target}"))
+                || watch.look_now().moved_by_hand(BY_HAND)
+            {
                 return;
             }
         }

@@ -72,12 +72,9 @@ pub fn rows(seen: &Seen, lines: &[Line], ended: &[bool], dir: &Path) -> (Vec<Row
 /// The promises about single jobs that were not kept. `pinned_on` is the node on which the pinned job had to stay.
 pub fn promises(seen: &Seen, nodes: &[String], pinned_on: &str) -> Vec<String> {
     let mut failures = Vec::new();
-    let away: Vec<&String> = nodes.iter().skip(1).collect();
-    let balanced = seen.balanced_to();
-    for node in &away {
-        if !balanced.contains(node) {
-            failures.push(format!("the balancer has sent nothing to {node}"));
-        }
+    let (away, balanced) = (&nodes[1..], seen.balanced_to());
+    for node in away.iter().filter(|node| !balanced.contains(*node)) {
+        failures.push(format!("the balancer has sent nothing to {node}"));
     }
     if !seen.moved_by_hand(BY_HAND) {
         failures.push(format!("job {BY_HAND} was not moved by hand"));
@@ -86,10 +83,9 @@ pub fn promises(seen: &Seen, nodes: &[String], pinned_on: &str) -> Vec<String> {
         failures.push(format!("job {PINNED} was pinned on {pinned_on} and did not stay there"));
     }
     let visited = seen.visited(TRAVELLER);
-    let last_away = visited.iter().rposition(|node| Some(node) != nodes.first());
     let everywhere = away.iter().all(|node| visited.contains(node));
     let came_home = visited.iter().skip(1).any(|node| Some(node) == nodes.first());
-    if !everywhere || !came_home || last_away.is_none() {
+    if !everywhere || !came_home {
         failures
             .push(format!("job {TRAVELLER} has not visited every node and come home: {}", path(&visited)));
     }

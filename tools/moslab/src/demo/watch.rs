@@ -3,7 +3,7 @@
 use crate::daemon;
 use api::{MigrationInfo, ProcessInfo};
 use parking_lot::Mutex;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -45,14 +45,10 @@ impl Seen {
     }
 
     /// Nodes to which the balancer has moved a process by itself.
-    pub fn balanced_to(&self) -> Vec<String> {
+    pub fn balanced_to(&self) -> BTreeSet<String> {
         let by_itself =
             |m: &&MigrationInfo| m.phase == "done" && ["balancer", "placement"].contains(&&*m.cause);
-        let mut nodes: Vec<String> =
-            self.migrations.values().filter(by_itself).map(|m| m.to.clone()).collect();
-        nodes.sort();
-        nodes.dedup();
-        nodes
+        self.migrations.values().filter(by_itself).map(|m| m.to.clone()).collect()
     }
 }
 
@@ -116,6 +112,6 @@ mod tests {
         }
         seen.migrations.insert(3, moved(3, "node1", "done", "user"));
         assert_eq!(seen.visited("data"), ["node1", "node2", "node1"]);
-        assert_eq!(seen.balanced_to(), ["node2"]);
+        assert_eq!(Vec::from_iter(seen.balanced_to()), ["node2"]);
     }
 }

@@ -123,9 +123,7 @@ pub fn pid1(config: &Path) -> Result<u8> {
 }
 
 fn tell(line: &str) -> Result<()> {
-    let mut out = std::io::stdout().lock();
-    writeln!(out, "{line}")?;
-    Ok(out.flush()?)
+    Ok(writeln!(std::io::stdout(), "{line}")?)
 }
 
 /// One line from the supervisor; `None`: the supervisor is gone.
@@ -176,18 +174,14 @@ impl Node {
         }
         let speed = EQUAL_SPEED.to_string();
         let cpus = config.cpus.map(|cpus| cpus.to_string());
+        let work = config.groups.as_ref().map(|groups| groups.work.as_os_str());
         command
             .args(["--name", &config.name, "--listen", &address, "--advertise", &address])
             .args(["--speed", &speed, "--job-group", &config.job_group])
             .args(config.shared.iter().flat_map(|(_, folder)| [OsStr::new("--shared"), folder.as_os_str()]))
             .args(cpus.iter().flat_map(|cpus| ["--cpus", cpus]))
             .args(config.mem.iter().flat_map(|mem| ["--mem", mem]))
-            .args(
-                config
-                    .groups
-                    .iter()
-                    .flat_map(|groups| [OsStr::new("--guest-group"), groups.work.as_os_str()]),
-            )
+            .args(work.iter().flat_map(|work| [OsStr::new("--guest-group"), *work]))
             .args(["--key", &format!("{INSIDE}/etc/cluster.key")])
             .args(["--state-dir", &format!("{INSIDE}/state")])
             .args(Path::new(&settings).exists().then_some(["--config", &settings]).into_iter().flatten())

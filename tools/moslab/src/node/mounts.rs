@@ -18,8 +18,8 @@ use std::path::{Component, Path, PathBuf};
 /// Folders that are a node's own, and their modes.
 pub const PRIVATE: [(&str, u32); 3] = [("tmp", 0o1777), ("home", 0o755), ("srv", 0o755)];
 /// The commands that a node has on its PATH, if they have been built.
-const COMMANDS: [&str; 10] =
-    ["migd", "mosrun", "migrate", "mosps", "mosq", "mosctl", "mosmon", "moslab", "migckpt", "victim"];
+const COMMANDS: [&str; 9] =
+    ["migd", "mosrun", "migrate", "mosps", "mosq", "mosctl", "mosmon", "moslab", "migckpt"];
 
 const NONE: Option<&str> = None;
 

@@ -7,12 +7,12 @@
 //! cases.
 
 use super::Session;
+use crate::bench::cluster::signal;
 use crate::bench::plan::Topic;
 use crate::bench::results::Measure;
 use crate::bench::stats;
-use anyhow::{Context, Result, bail};
-use nix::sys::signal::{Signal, kill};
-use nix::unistd::Pid;
+use anyhow::{Context, Result, bail, ensure};
+use nix::sys::signal::Signal;
 use std::fs;
 use std::process::{Child, Stdio};
 use std::time::Instant;
@@ -92,8 +92,7 @@ impl Busy {
 impl Drop for Busy {
     fn drop(&mut self) {
         for child in &mut self.0 {
-            // `moslab exec` passes the signal on.
-            let _ = kill(Pid::from_raw(child.id() as i32), Signal::SIGTERM);
+            signal(child, Signal::SIGTERM);
             let _ = child.wait();
         }
     }
@@ -173,9 +172,7 @@ pub fn prepare(session: &Session<'_>) -> Result<()> {
     if has(session, "git")? {
         let script = "cd /srv/tree && git init -q && git config gc.auto 0 && git add . && git -c user.name=a -c user.email=a@b commit -qm a";
         let made = session.cluster.exec(1).args(["sh", "-c", script]).stdout(Stdio::null()).status()?;
-        if !made.success() {
-            bail!("there is no repository to look at: git ended with {made}");
-        }
+        ensure!(made.success(), "there is no repository to look at: git ended with {made}");
     }
     Ok(())
 }

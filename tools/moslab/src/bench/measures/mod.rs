@@ -17,6 +17,7 @@ mod total;
 use super::cluster::Cluster;
 use super::moves::{self, Look, Moved, Runs};
 use super::plan::{self, Plan, Topic};
+use super::raw;
 use super::results::{Measure, Missing};
 use super::subject::Spec;
 use anyhow::Result;
@@ -94,10 +95,11 @@ impl Session<'_> {
         self.skipped.borrow_mut().push(Missing { measure: topic, subject: subject.into(), reason });
     }
 
-    /// Compares moves of a victim with raw copies.
+    /// Compares moves of a victim with raw copies of as many bytes as it has memory.
     fn runs(&self, topic: Topic, spec: &Spec, look: Look) -> Result<Option<Runs>> {
         let Plan { repeat, short, .. } = *self.plan;
-        self.attempt(topic, spec, || Runs::of(self.cluster, repeat, short, spec, look))
+        let copy = || raw::copy(self.cluster, spec.size_mib << 20, spec.raw_kind());
+        self.attempt(topic, spec, || Runs::make(repeat, short, copy, || moves::out(self.cluster, spec, look)))
     }
 
     /// Moves a victim as often as the plan says, without raw copies.

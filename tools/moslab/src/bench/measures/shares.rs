@@ -4,9 +4,9 @@
 use super::Session;
 use super::balancer::{Busy, has};
 use crate::bench::plan::Topic;
-use crate::bench::results::{Measure, Row};
+use crate::bench::results::Measure;
 use crate::bench::stats;
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result, bail, ensure};
 use std::fs;
 use std::time::Duration;
 
@@ -156,10 +156,8 @@ pub fn measure(session: &Session<'_>) -> Result<Measure> {
         }
         // All jobs take over ten minutes, and a run that is interrupted has no report.
         eprintln!("moslab: shares: {name}: at home {runs:.2?}");
-        let mut row = Row::new(name);
         // Each job spends its first one or two seconds at home, so the part depends on its length.
-        row.value("at_home", stats::median(&runs)).value("cpu_ms", stats::median(&cpu_ms));
-        measure.rows.push(row);
+        measure.row(name).value("at_home", stats::median(&runs)).value("cpu_ms", stats::median(&cpu_ms));
         let wanted = if name == ONE_PROCESS || programs.iter().any(|(single, _)| name == *single) {
             WANTED_OF_ONE
         } else {
@@ -190,10 +188,8 @@ fn run(session: &Session<'_>, command: &str) -> Result<Option<(f64, f64)>> {
     let job = format!("share-{}", cluster.fresh_number());
     let mut start = cluster.exec(1);
     start.args(["sh", "-c", &format!("cd /srv && exec mosrun -J {job} sh -c \"$0\" > /dev/null"), command]);
-    let status = start.spawn()?.wait()?;
-    if !status.success() {
-        bail!("it ended with {status}");
-    }
+    let status = start.status()?;
+    ensure!(status.success(), "it ended with {status}");
     if session.plan.short {
         return Ok(None);
     }
