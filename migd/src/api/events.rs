@@ -58,7 +58,6 @@ fn seen_by(event: &Event, caller: Caller) -> Event {
 mod tests {
     use super::*;
     use crate::events::Events;
-    use crate::node::users::Caller;
     use api::jobs::JobInfo;
 
     #[test]

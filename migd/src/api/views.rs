@@ -134,7 +134,6 @@ fn remarks(daemon: &Daemon) -> Vec<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::node::users::Caller;
 
     #[test]
     fn others_see_who_runs_and_not_what_was_typed() {

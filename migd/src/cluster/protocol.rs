@@ -208,40 +208,34 @@ mod tests {
     use super::*;
     use proptest::prelude::*;
 
-    fn runtime() -> tokio::runtime::Runtime {
-        tokio::runtime::Builder::new_current_thread().build().expect("a runtime")
-    }
-
-    #[test]
-    fn a_message_comes_back_and_a_bent_one_does_not() {
-        runtime().block_on(async {
-            let figures = NodeInfo { name: "a".into(), ..NodeInfo::default() };
-            let message = PeerMessage::Answer { id: 7, answer: Answer::Figures(Box::new(figures)) };
-            let mut bytes = Vec::new();
-            write(&mut bytes, &message).await.expect("writes");
-            let read_again = read(&mut bytes.as_slice()).await.expect("reads");
-            let PeerMessage::Answer { answer: Answer::Figures(info), .. } = read_again else {
-                panic!("another message");
-            };
-            assert_eq!(info.name, "a");
-            for at in 0..bytes.len() {
-                let mut bent = bytes.clone();
-                bent[at] ^= 0x20;
-                assert!(read(&mut bent.as_slice()).await.is_err(), "byte {at}");
-            }
-            assert!(read(&mut &bytes[..bytes.len() - 1]).await.is_err());
-        });
+    #[tokio::test]
+    async fn a_message_comes_back_and_a_bent_one_does_not() {
+        let figures = NodeInfo { name: "a".into(), ..NodeInfo::default() };
+        let message = PeerMessage::Answer { id: 7, answer: Answer::Figures(Box::new(figures)) };
+        let mut bytes = Vec::new();
+        write(&mut bytes, &message).await.expect("writes");
+        let read_again = read(&mut bytes.as_slice()).await.expect("reads");
+        let PeerMessage::Answer { answer: Answer::Figures(info), .. } = read_again else {
+            panic!("another message");
+        };
+        assert_eq!(info.name, "a");
+        for at in 0..bytes.len() {
+            let mut bent = bytes.clone();
+            bent[at] ^= 0x20;
+            assert!(read(&mut bent.as_slice()).await.is_err(), "byte {at}");
+        }
+        assert!(read(&mut &bytes[..bytes.len() - 1]).await.is_err());
     }
 
     proptest! {
         #[test]
-        fn nothing_that_arrives_panics(bytes in proptest::collection::vec(any::<u8>(), 0..256)) {
-            let body = bytes;
+        fn nothing_that_arrives_panics(body in proptest::collection::vec(any::<u8>(), 0..256)) {
             let mut frame = MAGIC.to_vec();
             frame.extend((body.len() as u32).to_le_bytes());
             frame.extend(crc32c::crc32c(&body).to_le_bytes());
             frame.extend(&body);
-            let _ = runtime().block_on(read(&mut frame.as_slice()));
+            let runtime = tokio::runtime::Builder::new_current_thread().build().expect("a runtime");
+            let _ = runtime.block_on(read(&mut frame.as_slice()));
         }
     }
 }

@@ -1,18 +1,9 @@
-use super::{HomeCalls, *};
+use super::*;
 use crate::node::processes::Reading;
 
 fn stat(pid: i32, parent: i32, start_time: u64) -> Stat {
-    Stat {
-        pid,
-        parent,
-        state: 'S',
-        start_time,
-        cpu_ms: 0,
-        rss_bytes: 4096,
-        threads: 1,
-        comm: format!("p{pid}"),
-        ..Stat::default()
-    }
+    let comm = format!("p{pid}");
+    Stat { pid, parent, state: 'S', start_time, rss_bytes: 4096, threads: 1, comm, ..Stat::default() }
 }
 
 fn table(stats: &[Stat]) -> BTreeMap<i32, Stat> {
@@ -43,8 +34,7 @@ fn descendants_belong_to_the_job_even_as_orphans() {
 
 #[test]
 fn a_command_line_that_was_empty_is_read_again() {
-    let (mut jobs, now, found) = (Jobs::new("n1"), Instant::now(), table(&[stat(10, 1, 5)]));
-    jobs.register(&found[&10], 1000, JobSpec::default());
+    let (mut jobs, now, found) = (one_job(), Instant::now(), table(&[stat(10, 1, 5)]));
     jobs.looked(10, String::new(), None);
     assert_eq!(jobs.scanned(&found, now), [10]);
     jobs.looked(10, "p10 file".into(), None);
@@ -273,7 +263,6 @@ fn a_parent_that_only_waits_is_known_by_its_workers() {
     assert!(!jobs.show_what_they_do(&jobs.moves_with(10)), "none of them has run yet");
     let worker = jobs.processes.get_mut(&12).expect("is there");
     worker.measured('R', 900, now + Duration::from_secs(1));
-    worker.home_calls = HomeCalls::since_start();
     worker.home_calls.at_home(&Stat { cpu_ms: 2_000, ..stat(12, 10, 7) }, Reading::default(), 0);
     assert!(jobs.show_what_they_do(&jobs.moves_with(10)));
     assert!(!jobs.show_what_they_do(&jobs.moves_with(11)), "another worker speaks for itself");
@@ -281,10 +270,8 @@ fn a_parent_that_only_waits_is_known_by_its_workers() {
 
 #[test]
 fn the_first_look_at_a_job_counts_all_that_it_has_started() {
-    let mut jobs = Jobs::new("n1");
-    jobs.register(&stat(10, 1, 5), 0, Default::default());
-    let stats =
-        [stat(10, 1, 5), stat(11, 10, 6), stat(12, 11, 7), stat(13, 1, 7)].map(|it| (it.pid, it)).into();
+    let mut jobs = one_job();
+    let stats = table(&[stat(10, 1, 5), stat(11, 10, 6), stat(12, 11, 7), stat(13, 1, 7)]);
     assert_eq!(jobs.first_programs(&stats), [11, 12]);
     jobs.processes.values_mut().for_each(|process| process.age_ms = 300);
     assert_eq!(jobs.first_programs(&stats), [0; 0]);

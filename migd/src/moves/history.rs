@@ -88,7 +88,6 @@ mod tests {
         for id in 1..=10_002 {
             history.add(MigrationInfo { id, ended_unix_ms: id, ..MigrationInfo::default() });
         }
-        fs::write(folder.path().join("x"), "").expect("written");
         OpenOptions::new()
             .append(true)
             .open(folder.path().join(FILE))

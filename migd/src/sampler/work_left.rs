@@ -135,7 +135,6 @@ impl Look<'_> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::node::processes::Stat;
 
     /// Takes in a second in which four looks have found these children of shell 10. The shell has waited for an hour of
     /// others, and child 11 has used 20 s.

@@ -154,7 +154,6 @@ pub async fn watch(daemon: Arc<Daemon>) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cluster::protocol::Account;
 
     #[test]
     fn a_number_must_be_the_same_persons_or_nobodys() {

@@ -5,6 +5,7 @@ use crate::node::processes::Stat;
 
 const TERMS: Terms<'static> =
     Terms { bytes_per_sec: 1e8, min_age_ms: 2000, is_crowded: false, has_room: false, refused: &[] };
+const CROWDED: Terms<'static> = Terms { is_crowded: true, ..TERMS };
 
 /// Takes in process 10 and its descendants, each with its parent.
 fn scan(jobs: &mut Jobs, descendants: impl Iterator<Item = (i32, i32)>, now: Instant) {
@@ -29,6 +30,13 @@ fn after(spec: JobSpec, children: &[i32], change: fn(&mut Process)) -> Jobs {
         change(process);
     }
     look(&mut jobs, &[&children[1..], &[20]].concat(), now);
+    jobs
+}
+
+/// Such a job after another search for batches, under these terms.
+fn under(terms: Terms<'_>, children: &[i32], change: fn(&mut Process)) -> Jobs {
+    let mut jobs = after(JobSpec::default(), children, change);
+    find(&mut jobs, terms, Instant::now());
     jobs
 }
 
@@ -57,11 +65,7 @@ fn programs_side_by_side_are_a_batch_until_none_ends_any_more() {
 
 #[test]
 fn short_programs_are_a_batch_if_their_family_has_stayed_on_a_crowded_home() {
-    let crowded = |change| {
-        let mut jobs = after(JobSpec::default(), &[11, 12], change);
-        find(&mut jobs, Terms { is_crowded: true, ..TERMS }, Instant::now());
-        batch(&jobs)
-    };
+    let crowded = |change| batch(&under(CROWDED, &[11, 12], change));
     assert_eq!(crowded(|run| run.make_busy(300, 4000)), [12, 20]);
     assert_eq!(crowded(|run| run.make_busy(if run.kept.pid == 11 { 50 } else { 300 }, 4000)), [12, 20]);
     assert_eq!(
@@ -79,11 +83,7 @@ fn short_programs_are_a_batch_if_their_family_has_stayed_on_a_crowded_home() {
 
 #[test]
 fn programs_one_after_the_other_are_a_batch_if_their_script_needs_a_crowded_home() {
-    let found = |change, is_crowded| {
-        let mut jobs = after(JobSpec::default(), &[11], change);
-        find(&mut jobs, Terms { is_crowded, ..TERMS }, Instant::now());
-        batch(&jobs)
-    };
+    let found = |change, is_crowded| batch(&under(Terms { is_crowded, ..TERMS }, &[11], change));
     fn calls_others(one: &mut Process) {
         has_called_once(one);
         one.holds.stay_for(Duration::from_secs(600));
@@ -97,8 +97,7 @@ fn programs_one_after_the_other_are_a_batch_if_their_script_needs_a_crowded_home
     assert_eq!(found(calls_others, false), [0; 0]);
     assert_eq!(found(has_called_once, true), [0; 0]);
     assert_eq!(found(|_| (), true), [0; 0], "the script may leave as a whole");
-    let mut jobs = after(JobSpec::default(), &[11], |_| ());
-    find(&mut jobs, Terms { is_crowded: true, refused: &[10], ..TERMS }, Instant::now());
+    let jobs = under(Terms { refused: &[10], ..CROWDED }, &[11], |_| ());
     assert_eq!(batch(&jobs), [20], "the script has a connection");
 }
 
@@ -135,16 +134,14 @@ fn programs_that_would_not_gain_or_may_not_go_are_none() {
 
 #[test]
 fn short_programs_that_are_away_are_a_batch_if_home_has_room() {
-    let mut jobs = after(JobSpec::default(), &[11, 12], short_and_away);
-    find(&mut jobs, Terms { has_room: true, ..TERMS }, Instant::now());
+    let jobs = under(Terms { has_room: true, ..TERMS }, &[11, 12], short_and_away);
     assert_eq!(batch(&jobs), [12, 20]);
 }
 
 #[test]
 fn scripts_and_programs_of_many_names_are_a_batch_of_their_parent() {
     let parents = |change| {
-        let mut jobs = after(JobSpec::default(), &[11, 12], change);
-        find(&mut jobs, Terms { is_crowded: true, ..TERMS }, Instant::now());
+        let jobs = under(CROWDED, &[11, 12], change);
         (jobs.jobs.values().flat_map(|job| job.batch.parents()).collect::<Vec<_>>(), batch(&jobs))
     };
     fn script(run: &mut Process) {
@@ -166,11 +163,10 @@ fn scripts_and_programs_of_many_names_are_a_batch_of_their_parent() {
 
 #[test]
 fn scripts_that_are_away_do_not_pass_for_programs() {
-    let mut jobs = after(JobSpec::default(), &[11, 12, 13], |run| {
+    let mut jobs = under(CROWDED, &[11, 12, 13], |run| {
         run.make_busy(10, 4000);
         run.children.total_ms = 600
     });
-    find(&mut jobs, Terms { is_crowded: true, ..TERMS }, Instant::now());
     jobs.processes.entry(13).and_modify(|run| {
         run.place.join(Some(13));
         run.cpu.used_away(900)

@@ -357,9 +357,7 @@ mod tests {
 
     #[test]
     fn away_each_call_counts_at_once() {
-        let mut home = HomeCalls::since_start();
-        home.at_home(&Stat { cpu_ms: 5000, ..Stat::default() }, Reading::default(), 0);
-        home = HomeCalls::default();
+        let mut home = HomeCalls::default();
         let start = Instant::now();
         home.away(start, 40, 100, 0);
         assert_eq!(home.calls_per_cpu_sec(), 0.0, "that may have been before");
