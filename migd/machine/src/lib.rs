@@ -13,6 +13,7 @@ pub mod priority;
 pub mod process;
 pub mod room;
 
+use linux::proc::status::Status;
 use nix::sched::CpuSet;
 use serde::{Deserialize, Serialize};
 use std::fs;
@@ -313,18 +314,13 @@ impl Memory {
     }
 
     fn parse(text: &str) -> Memory {
-        let field = |name: &str| {
-            text.lines()
-                .find_map(|line| {
-                    line.strip_prefix(name)?.trim().strip_suffix("kB")?.trim().parse::<u64>().ok()
-                })
-                .map_or(0, |kib| kib.saturating_mul(1024))
-        };
+        let lines = Status::parse(text.as_bytes());
+        let bytes = |name| lines.decimal(name).map_or(0, |kib| kib.saturating_mul(1024));
         Memory {
-            total: field("MemTotal:"),
-            available: field("MemAvailable:"),
-            swap_total: field("SwapTotal:"),
-            swap_free: field("SwapFree:"),
+            total: bytes("MemTotal"),
+            available: bytes("MemAvailable"),
+            swap_total: bytes("SwapTotal"),
+            swap_free: bytes("SwapFree"),
         }
     }
 }
@@ -347,10 +343,8 @@ struct SavedSpeed {
 
 /// The node's speed. The first call measures it, which takes some 50 ms, and saves it.
 pub fn speed(state_dir: &Path) -> u32 {
-    let path = state_dir.join(SPEED_FILE);
-    let saved = fs::read_to_string(&path).ok().and_then(|t| serde_json::from_str::<SavedSpeed>(&t).ok());
-    if let Some(saved) = saved.filter(|saved| saved.speed > 0) {
-        return saved.speed;
+    if let Ok(Some(SavedSpeed { speed: speed @ 1.. })) = files::read_json(&state_dir.join(SPEED_FILE)) {
+        return speed;
     }
     let speed = measure();
     save_speed(state_dir, speed);
@@ -439,21 +433,17 @@ mod tests {
             "memory.stat",
             "anon 100000000\nfile 890000000\nactive_file 300000000\ninactive_file 500000000\n",
         );
+        let limits =
+            |machine: &Machine| Vec::from_iter(machine.memory_limits().map(|(_, limit, used)| (limit, used)));
         let machine = Machine { unified: vec![folder.path().into()], ..Machine::default() };
-        assert_eq!(
-            machine.memory_limits().map(|(_, limit, used)| (limit, used)).collect::<Vec<_>>(),
-            [(1 << 30, 200_000_000)]
-        );
+        assert_eq!(limits(&machine), [(1 << 30, 200_000_000)]);
         let all = machine.offer(0, 0);
         assert!(all.mem_total_bytes <= 1 << 30 && all.mem_available_bytes > 0);
         write("memory.limit_in_bytes", "5000\n");
         write("memory.usage_in_bytes", "4000\n");
         write("memory.stat", "inactive_file 1\ntotal_inactive_file 1000\ntotal_active_file 500\n");
         let machine = Machine { memory_groups: vec![folder.path().into()], ..Machine::default() };
-        assert_eq!(
-            machine.memory_limits().map(|(_, limit, used)| (limit, used)).collect::<Vec<_>>(),
-            [(5000, 2500)]
-        );
+        assert_eq!(limits(&machine), [(5000, 2500)]);
     }
 
     #[test]

@@ -135,9 +135,7 @@ pub fn is_fed(pid: i32) -> bool {
     let reads_often = || {
         // The kernel adds the reads of children that have ended.
         let cpu_ms = usage(pid).filter(|it| it.children_ms == 0 && it.cpu_ms >= STARTED_MS)?.cpu_ms;
-        let io = std::fs::read_to_string(format!("/proc/{pid}/io")).ok()?;
-        let reads: u64 = io.lines().find_map(|line| line.strip_prefix("syscr:"))?.trim().parse().ok()?;
-        Some(reads >= cpu_ms)
+        Some(Status::parse(&proc::read(pid, "io").ok()?).decimal("syscr")? >= cpu_ms)
     };
     linux::proc::link(pid, "fd/0").is_ok_and(|input| input.starts_with(b"pipe:"))
         && reads_often() == Some(true)

@@ -1,8 +1,7 @@
 //! The values of all settings that can change while the daemon runs, by name and as text.
 
 use super::limits::{Limits, switch};
-use api::shortened;
-use api::{quantity, spelling};
+use api::{quantity, shortened, spelling};
 use loadsched::SettingsError;
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -24,10 +23,9 @@ pub struct Values {
 
 impl Default for Values {
     fn default() -> Values {
-        let patience = Duration::from_secs(300);
         Values {
             balance: true,
-            patience,
+            patience: Duration::from_secs(300),
             write_lag: Duration::from_secs(1),
             limits: Limits::default(),
             balancer: loadsched::Settings::default(),
@@ -53,36 +51,27 @@ impl Values {
 
     /// Changes a setting. An error changes nothing, and says what value is wanted.
     pub fn set(&mut self, key: &str, value: &str) -> Result<(), String> {
-        let wrong = |wanted: &str| Err(format!("`{key}`: `{}` is not {wanted}", shortened(value)));
-        if let Some(result) = self.limits.set(key, value) {
-            return result.or_else(wrong);
-        }
-        if key == "patience" {
-            let read = quantity::patience(value).map(|patience| self.patience = patience);
-            return read.or_else(|_| wrong("a time between 3s and 1d, such as 5m"));
-        }
-        if key == "write_lag" {
-            let read = quantity::duration(value).map(|lag| self.write_lag = lag);
-            return read.or_else(|_| wrong("a time, such as 200ms or 0"));
-        }
-        if key == "balance" {
-            return match switch(value) {
-                Some(on) => {
-                    self.balance = on;
-                    Ok(())
-                }
-                None => wrong("`on` or `off`"),
-            };
-        }
-        match self.balancer.set(key, value) {
-            Err(SettingsError::Unknown(_)) => {
-                let all = self.show();
-                let hint = spelling::hint(key, all.keys().map(String::as_str));
-                Err(format!("there is no setting `{}`{hint}", shortened(key)))
-            }
-            Err(SettingsError::Value { wanted, .. }) => wrong(wanted),
-            Ok(()) => Ok(()),
-        }
+        let set = match key {
+            "patience" => quantity::patience(value)
+                .map(|patience| self.patience = patience)
+                .or(Err("a time between 3s and 1d, such as 5m")),
+            "write_lag" => quantity::duration(value)
+                .map(|lag| self.write_lag = lag)
+                .or(Err("a time, such as 200ms or 0")),
+            "balance" => switch(value).map(|on| self.balance = on).ok_or("`on` or `off`"),
+            _ => match self.limits.set(key, value) {
+                Some(set) => set,
+                None => match self.balancer.set(key, value) {
+                    Ok(()) => Ok(()),
+                    Err(SettingsError::Value { wanted, .. }) => Err(wanted),
+                    Err(SettingsError::Unknown(_)) => {
+                        let hint = spelling::hint(key, self.show().keys().map(String::as_str));
+                        return Err(format!("there is no setting `{}`{hint}", shortened(key)));
+                    }
+                },
+            },
+        };
+        set.map_err(|wanted| format!("`{key}`: `{}` is not {wanted}", shortened(value)))
     }
 }
 

@@ -2,7 +2,7 @@
 //! nothing else.
 
 use crate::Daemon;
-use setup::config::DEFAULT_PORT;
+use setup::config::with_port;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -29,7 +29,7 @@ struct Name {
 /// Looks up the names of seeds that are not up, for as long as the daemon runs.
 pub async fn run(daemon: Arc<Daemon>) {
     let mut names: BTreeMap<String, Name> = BTreeMap::new();
-    let mut asking = JoinSet::new();
+    let mut asking = JoinSet::<(String, _)>::new();
     let mut asked: BTreeSet<String> = BTreeSet::new();
     let mut every = tokio::time::interval(EVERY);
     every.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
@@ -37,7 +37,7 @@ pub async fn run(daemon: Arc<Daemon>) {
         tokio::select! {
             Some(Ok((name, found))) = asking.join_next() => {
                 asked.remove(&name);
-                take(&daemon, &mut names, name, found);
+                take(&daemon, names.entry(name.clone()).or_default(), name, found);
                 continue;
             }
             _ = every.tick() => {}
@@ -55,18 +55,11 @@ pub async fn run(daemon: Arc<Daemon>) {
 }
 
 async fn look_up(name: String) -> (String, std::io::Result<Vec<SocketAddr>>) {
-    let host = if name.contains(':') { name.clone() } else { format!("{name}:{DEFAULT_PORT}") };
-    let found = tokio::net::lookup_host(host).await;
+    let found = tokio::net::lookup_host(with_port(&name)).await;
     (name, found.map(|found| found.take(MAX_ADDRESSES).collect()))
 }
 
-fn take(
-    daemon: &Daemon,
-    names: &mut BTreeMap<String, Name>,
-    name: String,
-    found: std::io::Result<Vec<SocketAddr>>,
-) {
-    let known = names.entry(name.clone()).or_default();
+fn take(daemon: &Daemon, known: &mut Name, name: String, found: std::io::Result<Vec<SocketAddr>>) {
     match found {
         Ok(addresses) => {
             known.failures = 0;

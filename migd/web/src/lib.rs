@@ -33,7 +33,6 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpListener;
-
 use tokio_rustls::TlsAcceptor;
 
 /// The most connections. The page must not take the daemon's descriptors.
@@ -166,9 +165,12 @@ pub async fn serve(backend: Box<dyn Backend>, options: Options) -> Result<Site, 
     Ok(Site { address, access })
 }
 
+fn read(setting: &'static str, path: &Path) -> Result<String, ServeError> {
+    api::files::read_text(path, api::files::TYPED).map_err(|why| unusable(setting, path, why))
+}
+
 fn read_token(path: &Path) -> Result<String, ServeError> {
-    let text =
-        api::files::read_text(path, api::files::TYPED).map_err(|why| unusable("metrics_token", path, why))?;
+    let text = read("metrics_token", path)?;
     if text.trim().len() < MIN_TOKEN {
         return Err(unusable("metrics_token", path, format!("a token has {MIN_TOKEN} characters at least")));
     }
@@ -176,9 +178,6 @@ fn read_token(path: &Path) -> Result<String, ServeError> {
 }
 
 fn acceptor(chain: &Path, key: &Path) -> Result<TlsAcceptor, ServeError> {
-    let read = |setting, path| {
-        api::files::read_text(path, api::files::TYPED).map_err(|why| unusable(setting, path, why))
-    };
     let certificates: Result<Vec<_>, _> =
         CertificateDer::pem_slice_iter(read("web_cert", chain)?.as_bytes()).collect();
     let certificates = certificates.map_err(|why| unusable("web_cert", chain, why))?;

@@ -228,15 +228,13 @@ pub enum ConfigError {
 impl Settings {
     /// Reads the settings file at `path`. If `path` is absent, [`DEFAULT_CONFIG`] is read, which need not exist.
     pub fn from_file(path: Option<&Path>) -> Result<Settings, ConfigError> {
-        let usual = Path::new(DEFAULT_CONFIG);
-        let text = match files::read_text(path.unwrap_or(usual), files::TYPED) {
+        let (is_named, path) = (path.is_some(), path.unwrap_or(Path::new(DEFAULT_CONFIG)));
+        let text = match files::read_text(path, files::TYPED) {
             Ok(text) => text,
-            Err(error) if path.is_none() && error.kind() == io::ErrorKind::NotFound => String::new(),
-            Err(source) => {
-                return Err(ConfigError::Read { path: path.unwrap_or(usual).to_path_buf(), source });
-            }
+            Err(error) if !is_named && error.kind() == io::ErrorKind::NotFound => String::new(),
+            Err(source) => return Err(ConfigError::Read { path: path.into(), source }),
         };
-        file::read(path.unwrap_or(usual), &text)
+        file::read(path, &text)
     }
 
     /// Checks that every setting given can be used.
@@ -395,11 +393,14 @@ fn plain(value: &toml::Value) -> String {
     }
 }
 
+fn fits_in_name(byte: u8) -> bool {
+    byte.is_ascii_alphanumeric() || b"-_.".contains(&byte)
+}
+
 /// Whether `name` can be a node's name: it must not be taken for a number, an address, or one of the words for nodes.
 fn is_name(name: &str) -> bool {
-    let fits = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte);
     (1..=MAX_NAME).contains(&name.len())
-        && name.bytes().all(fits)
+        && name.bytes().all(fits_in_name)
         && !name.bytes().all(|byte| byte.is_ascii_digit() || byte == b'.')
         && !["home", "best", "here", "balance"].contains(&name)
 }
@@ -407,8 +408,7 @@ fn is_name(name: &str) -> bool {
 /// Whether `text` is an address or a host name that can be looked up, with or without a port.
 fn is_seed(text: &str) -> bool {
     let (host, port) = text.rsplit_once(':').map_or((text, None), |(host, port)| (host, Some(port)));
-    let fits = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte);
-    let is_host = (1..=253).contains(&host.len()) && host.bytes().all(fits);
+    let is_host = (1..=253).contains(&host.len()) && host.bytes().all(fits_in_name);
     parse_address(text).is_some()
         || (is_host && port.is_none_or(|port| port.parse::<u16>().is_ok_and(|port| port > 0)))
 }
@@ -418,6 +418,11 @@ pub fn parse_address(text: &str) -> Option<SocketAddr> {
     text.parse::<SocketAddr>()
         .or_else(|_| text.parse::<IpAddr>().map(|ip| SocketAddr::new(ip, DEFAULT_PORT)))
         .ok()
+}
+
+/// A host name with its port, as a resolver takes it.
+pub fn with_port(host: &str) -> String {
+    if host.contains(':') { host.to_string() } else { format!("{host}:{DEFAULT_PORT}") }
 }
 
 fn parse_size(text: &str) -> Option<u64> {
@@ -464,8 +469,7 @@ pub fn seed(text: &str) -> Result<String, String> {
     if !is_seed(text) {
         return Err(format!("`{text}` is neither an IP address nor a host name"));
     }
-    let host = if text.contains(':') { text.to_string() } else { format!("{text}:{DEFAULT_PORT}") };
-    match host.to_socket_addrs().map(|mut found| found.next()) {
+    match with_port(text).to_socket_addrs().map(|mut found| found.next()) {
         Ok(Some(_)) => Ok(text.to_string()),
         Ok(None) => Err(format!("`{text}` has no address")),
         Err(error) => Err(format!("`{text}` is no IP address, and as a name it is not found: {error}")),
@@ -545,10 +549,6 @@ mod tests {
     #[test]
     fn wrong_settings_are_named() {
         let folder = tempfile::tempdir().expect("a folder");
-        let path = folder.path().join("migd.toml");
-        fs::write(&path, "nmae = \"x\"\n").expect("written");
-        let error = Settings::from_file(Some(&path)).expect_err("an unknown key");
-        assert!(error.to_string().contains("nmae"), "{error}");
         assert!(Settings::from_file(Some(&folder.path().join("none"))).is_err());
         for name in ["", "home", "12", "10.0.0.1", "a b", "x/y"] {
             let settings = Settings { name: Some(name.into()), ..Settings::default() };

@@ -1,11 +1,12 @@
 //! Checks the kernel, the host and the node's setup, and says what to do about what is missing. It needs no daemon,
 //! and changes nothing.
 
-use crate::config::{Config, DEFAULT_CONFIG, DEFAULT_PORT, Settings, parse_address};
+use crate::config::{Config, DEFAULT_CONFIG, Settings, parse_address, with_port};
 use api::DoctorCheck;
 use cluster_key::ClusterKey;
 use linux::file_handle::{self, FileHandle};
 use linux::kernel::{self, version};
+use linux::proc::status::Status;
 use std::fs;
 use std::io::ErrorKind;
 use std::net::{SocketAddr, ToSocketAddrs};
@@ -79,10 +80,7 @@ fn members(config: &Config, key: &ClusterKey) -> Vec<DoctorCheck> {
     for seed in &config.seeds {
         match parse_address(seed) {
             Some(address) => addresses.push(address),
-            None => {
-                let host = if seed.contains(':') { seed.clone() } else { format!("{seed}:{DEFAULT_PORT}") };
-                addresses.extend(host.to_socket_addrs().into_iter().flatten().take(1));
-            }
+            None => addresses.extend(with_port(seed).to_socket_addrs().into_iter().flatten().take(1)),
         }
     }
     addresses.sort();
@@ -182,11 +180,8 @@ const NEEDED: [(u32, &str); 5] =
     [(21, "SYS_ADMIN"), (19, "SYS_PTRACE"), (6, "SETGID"), (7, "SETUID"), (5, "KILL")];
 
 fn privilege() -> DoctorCheck {
-    let status = fs::read_to_string("/proc/self/status").unwrap_or_default();
-    let held = status
-        .lines()
-        .find_map(|line| u64::from_str_radix(line.strip_prefix("CapEff:")?.trim(), 16).ok())
-        .unwrap_or(0);
+    let status = Status::parse(&fs::read("/proc/self/status").unwrap_or_default());
+    let held = status.mask("CapEff").unwrap_or(0);
     let missing: Vec<&str> =
         NEEDED.iter().filter(|(bit, _)| held >> bit & 1 == 0).map(|(_, name)| *name).collect();
     let found = if missing.is_empty() {
