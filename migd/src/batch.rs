@@ -69,25 +69,13 @@ impl Owners {
         self.0.lock().retain(|_, (_, at)| at.elapsed() < ACCOUNT_KEPT);
         let known = self.0.lock().get(&(uid, gid)).map(|(owner, _)| owner.clone());
         let look_up = move || {
-            let user = User::from_uid(uid.into())?;
-            let groups = user
-                .as_ref()
-                .map(|user| anyhow::Ok(getgrouplist(&CString::new(&*user.name)?, user.gid)?))
-                .transpose()?;
-            let groups = groups
-                .into_iter()
-                .flatten()
-                .map(Gid::as_raw)
-                .filter(|group| *group != gid)
-                .chain([gid])
-                .collect();
-            anyhow::Ok(Owner {
-                uid,
-                gid,
-                name: user.map_or(uid.to_string(), |user| user.name),
-                groups,
-                limits: Vec::new(),
-            })
+            let (name, groups) = match User::from_uid(uid.into())? {
+                Some(user) => (user.name.clone(), getgrouplist(&CString::new(user.name)?, user.gid)?),
+                None => (uid.to_string(), Vec::new()),
+            };
+            let groups =
+                groups.into_iter().map(Gid::as_raw).filter(|group| *group != gid).chain([gid]).collect();
+            anyhow::Ok(Owner { uid, gid, name, groups, limits: Vec::new() })
         };
         let owner = match known {
             Some(owner) => owner,
@@ -122,14 +110,10 @@ impl Cluster for Link {
         let (daemon, state) = (&self.0, self.0.lock());
         let others = state.members.up().map(|member| (member.name.clone(), member.address));
         let up: Vec<_> = others.chain([(daemon.config.name.clone(), daemon.address)]).collect();
-        let down = state
-            .members
-            .known_names()
-            .iter()
-            .filter(|known| up.iter().all(|(name, _)| name != *known))
-            .count();
+        let known = state.members.known_names();
+        let down = known.iter().filter(|known| up.iter().all(|(name, _)| name != *known)).count();
         // A node that has never met the one that it is to join is not a cluster of its own.
-        let is_joining = state.members.known_names().is_empty()
+        let is_joining = known.is_empty()
             && up.len() == 1
             && state.members.seeds().iter().any(|seed| *seed != daemon.address.to_string());
         Members { known: up.len() + down + usize::from(is_joining), up }

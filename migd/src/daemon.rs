@@ -23,7 +23,7 @@ use setup::config::{Config, Settings};
 use std::fs::{self, File};
 use std::io;
 use std::os::unix::fs::{DirBuilderExt, PermissionsExt};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use tokio::signal::unix::{SignalKind, signal};
@@ -32,18 +32,20 @@ use tokio::sync::{Notify, mpsc, oneshot};
 /// Packets of the membership protocol that may wait to be taken in.
 const MEMBERSHIP_QUEUE: usize = 1024;
 
-/// Runs the daemon until SIGTERM or SIGINT. `reload` reads the settings again at SIGHUP.
-pub fn run(
-    config: Config,
-    reload: impl Fn() -> anyhow::Result<Config> + Send + Sync + 'static,
-) -> anyhow::Result<()> {
+/// `migd` without a subcommand: runs the daemon until SIGTERM or SIGINT. Flags override the file, which is read again at SIGHUP.
+///
+/// # Errors
+/// A setting that cannot be used, with its line, or any other reason why the daemon cannot start.
+pub fn main(flags: Settings, file: Option<PathBuf>) -> anyhow::Result<()> {
+    let read = move || anyhow::Ok(flags.clone().over(Settings::from_file(file.as_deref())?).resolve()?);
+    let config = read()?;
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .worker_threads(2)
         .max_blocking_threads(16)
         .enable_all()
         .build()
         .context("no runtime for the daemon")?;
-    runtime.block_on(serve(config, Box::new(reload)))
+    runtime.block_on(serve(config, Box::new(read)))
 }
 
 async fn serve(config: Config, read_settings: ReadSettings) -> anyhow::Result<()> {
@@ -201,16 +203,4 @@ fn single_instance(run_dir: &Path) -> anyhow::Result<Flock<File>> {
         let why = format!("{} is locked ({errno}): another migd uses this folder", path.display());
         advised(why, "stop it first (`systemctl stop migd`), or name another folder with --run-dir").into()
     })
-}
-
-/// `migd` without a subcommand: settings from flags over the file, then the daemon.
-///
-/// # Errors
-/// A setting that cannot be used, with its line, or any other reason why the daemon cannot start.
-pub fn main(flags: Settings, file: Option<std::path::PathBuf>) -> anyhow::Result<()> {
-    let read = move || -> anyhow::Result<Config> {
-        let below = Settings::from_file(file.as_deref())?;
-        Ok(flags.clone().over(below).resolve()?)
-    };
-    run(read()?, read)
 }

@@ -210,8 +210,7 @@ impl State {
 
     /// The job of a process, if it is to be spread.
     fn spread_job(&self, pid: i32) -> Option<u64> {
-        let job = self.jobs.get(pid)?.kept.job;
-        self.is_spread(self.jobs.job(job)?).then_some(job)
+        self.jobs.job_of(pid).filter(|job| self.is_spread(job)).map(|job| job.number)
     }
 
     /// The node where a process is, or where it goes.

@@ -4,10 +4,9 @@
 //! connects to it. A shepherd outlives the daemon. The daemon learns of a shepherd's end by the end of the connection.
 
 use api::MAX_LINE;
-use linux::fd::pidfd_open;
+use linux::fd::{events_now, pidfd_open};
 use migration::fork_server::ForkServer;
 use migration::host::SESSION_FD;
-use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use nix::spawn::{PosixSpawnAttr, PosixSpawnFileActions, posix_spawn};
 use nix::sys::signal::SigSet;
 use nix::sys::wait::{WaitStatus, waitpid};
@@ -129,12 +128,8 @@ fn reap(pid: i32) -> io::Result<()> {
 /// Connects to a new shepherd as soon as it listens.
 pub async fn connect(path: &Path, process: &OwnedFd) -> io::Result<UnixStream> {
     let started = Instant::now();
-    let has_ended = || {
-        let mut end = [PollFd::new(process.as_fd(), PollFlags::POLLIN)];
-        poll(&mut end, PollTimeout::ZERO).is_ok_and(|ready| ready > 0)
-    };
     loop {
-        let is_over = has_ended();
+        let is_over = events_now(process.as_fd(), nix::libc::POLLIN as u16).is_ok_and(|events| events != 0);
         match UnixStream::connect(path).await {
             Err(_) if is_over => return Err(io::Error::other("it ended at once")),
             Err(_) if started.elapsed() >= START_LIMIT => {

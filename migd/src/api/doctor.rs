@@ -49,13 +49,11 @@ fn address(daemon: &Daemon) -> DoctorCheck {
 }
 
 fn is_ours(ip: IpAddr) -> bool {
-    let addresses = nix::ifaddrs::getifaddrs().into_iter().flatten().filter_map(|one| one.address);
-    let mut ips = addresses.filter_map(|one| match (one.as_sockaddr_in(), one.as_sockaddr_in6()) {
-        (Some(v4), _) => Some(IpAddr::V4(v4.ip())),
-        (_, Some(v6)) => Some(IpAddr::V6(v6.ip())),
-        _ => None,
-    });
-    ips.any(|own| own == ip)
+    let mut addresses = nix::ifaddrs::getifaddrs().into_iter().flatten().filter_map(|one| one.address);
+    addresses.any(|one| {
+        one.as_sockaddr_in().is_some_and(|v4| v4.ip() == ip)
+            || one.as_sockaddr_in6().is_some_and(|v6| v6.ip() == ip)
+    })
 }
 
 fn members(daemon: &Daemon) -> DoctorCheck {

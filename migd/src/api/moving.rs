@@ -116,14 +116,10 @@ async fn finish(
 ) -> Result<MigrationInfo, ApiError> {
     let (begun, mut called_off) = (Instant::now(), false);
     loop {
-        let ended = tokio::time::timeout(PROGRESS_EVERY, &mut ends).await;
-        match ended {
-            Ok(Ok(result)) => return result,
-            Ok(Err(why)) => {
-                let next = "see the log of migd";
-                return Err(error(ErrorKind::Failed, "the migration broke off", why.to_string(), next));
-            }
-            Err(_) => {}
+        if let Ok(ended) = tokio::time::timeout(PROGRESS_EVERY, &mut ends).await {
+            return ended.map_err(|why| {
+                error(ErrorKind::Failed, "the migration broke off", why.to_string(), "see the log of migd")
+            })?;
         }
         if client.is_some_and(|(answers, _)| answers.has_hung_up())
             && !std::mem::replace(&mut called_off, true)
@@ -176,9 +172,7 @@ pub async fn explain(daemon: &Arc<Daemon>, caller: Caller, what: &str, to: &str)
             Explanation { predicted_bytes: bytes, predicted_ms: preflight::predicted_ms(bytes), ..found }
         }
     };
-    if let Some(process) = daemon.lock().jobs.get_mut(pid)
-        && at_home
-    {
+    if at_home && let Some(process) = daemon.lock().jobs.get_mut(pid) {
         let words: Vec<&str> = explanation.blockers.iter().map(|blocker| blocker.what.as_str()).collect();
         process.holds.set_blocker((!words.is_empty()).then(|| words.join("; ")));
     }
@@ -192,10 +186,7 @@ pub async fn explain(daemon: &Arc<Daemon>, caller: Caller, what: &str, to: &str)
 
 pub async fn pin(daemon: &Arc<Daemon>, caller: Caller, what: &str, node: Option<&str>) -> Answered {
     let pids = lookup::find_processes(daemon, caller, what)?;
-    let to = match node {
-        None => None,
-        Some(node) => Some(names::destination(&daemon.lock(), node)?),
-    };
+    let to = node.map(|node| names::destination(&daemon.lock(), node)).transpose()?;
     let tops = daemon.lock().jobs.tops(&pids);
     // The pin comes first, so that the balancer does not take a process away in between.
     let changed = daemon.lock().jobs.set_pins(&pids, is_job(what), true);

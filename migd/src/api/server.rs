@@ -183,7 +183,7 @@ async fn serve(
     let (answers, to_write) = Answers::channel();
     let writing = tokio::spawn(write(writer, to_write));
     let mut reader = BufReader::new(reader);
-    let mut registered = None;
+    let mut is_registered = false;
     // A client that has registered runs its program when the connection ends, for whatever reason.
     while let Ok(Some((line, permit))) = next_line(&mut reader, long_lines).await {
         let request = match parse(&line) {
@@ -193,14 +193,9 @@ async fn serve(
         };
         drop((line, permit));
         if let Request::Register(spec) = request {
-            let response = match start::register(daemon, caller, *spec).await {
-                Ok(response) => {
-                    registered = Some(caller.pid);
-                    response
-                }
-                Err(error) => Response::Error(error),
-            };
-            answers.send(response).await;
+            let answered = start::register(daemon, caller, *spec).await;
+            is_registered |= answered.is_ok();
+            answers.send(answered.unwrap_or_else(Response::Error)).await;
             continue;
         }
         // A client that hangs up ends its question. Moves are tasks of their own: they are called off, and the client
@@ -222,8 +217,8 @@ async fn serve(
         }
     }
     drop(answers);
-    if let Some(pid) = registered {
-        start::program_runs(daemon, pid);
+    if is_registered {
+        start::program_runs(daemon, caller.pid);
     }
     let _ = writing.await;
     Ok(())
@@ -244,9 +239,8 @@ fn parse(line: &[u8]) -> Result<Request, api::ApiError> {
 /// Waits for the client to hang up while it is being answered. A further request stays unread until the
 /// answer is complete.
 async fn hung_up(reader: &mut BufReader<OwnedReadHalf>) {
-    match reader.fill_buf().await {
-        Ok(bytes) if !bytes.is_empty() => std::future::pending().await,
-        _ => {}
+    if reader.fill_buf().await.is_ok_and(|bytes| !bytes.is_empty()) {
+        std::future::pending().await
     }
 }
 
@@ -261,8 +255,7 @@ async fn next_line(
     if line.len() as u64 == SHORT_LINE && line.last() != Some(&b'\n') {
         permit = Some(Arc::clone(long_lines).acquire_owned().await.map_err(io::Error::other)?);
         let mut rest = (&mut *reader).take(MAX_LINE as u64 - SHORT_LINE);
-        let read = timeout(LONG_LINE_LIMIT, rest.read_until(b'\n', &mut line)).await;
-        read??;
+        timeout(LONG_LINE_LIMIT, rest.read_until(b'\n', &mut line)).await??;
     }
     Ok((line.last() == Some(&b'\n')).then_some((line, permit)))
 }
@@ -271,8 +264,7 @@ async fn write(mut writer: OwnedWriteHalf, mut answers: mpsc::Receiver<Response>
     while let Some(answer) = answers.recv().await {
         let mut line = serde_json::to_vec(&answer)?;
         line.push(b'\n');
-        let written = timeout(WRITE_LIMIT, writer.write_all(&line)).await;
-        written??;
+        timeout(WRITE_LIMIT, writer.write_all(&line)).await??;
     }
     Ok(())
 }

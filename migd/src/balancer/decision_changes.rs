@@ -1,11 +1,11 @@
 //! Records when the balancer changes a decision, rather than the same "stay" every second.
 
 use loadsched::{Action, Decision, Reason};
-use std::collections::HashMap;
+use std::collections::BTreeMap;
 
 /// The last decision about each process.
 #[derive(Debug, Default)]
-pub struct DecisionChanges(HashMap<i32, Outline>);
+pub struct DecisionChanges(BTreeMap<i32, Outline>);
 
 /// A decision, as far as a change of it matters. Reasons that come and go with the load from one second to the next
 /// count as one.
@@ -34,15 +34,9 @@ impl DecisionChanges {
     /// The processes whose decision differs from the last one. Processes that are not decided on any
     /// more are forgotten.
     pub fn changed(&mut self, decisions: &[Decision]) -> Vec<i32> {
-        let now: HashMap<i32, Outline> = decisions.iter().map(|one| (one.pid, Outline::of(one))).collect();
-        let mut changed: Vec<i32> = now
-            .iter()
-            .filter(|(pid, outline)| self.0.get(pid) != Some(outline))
-            .map(|(pid, _)| *pid)
-            .collect();
-        changed.sort_unstable();
-        self.0 = now;
-        changed
+        let now = decisions.iter().map(|one| (one.pid, Outline::of(one))).collect();
+        let before = std::mem::replace(&mut self.0, now);
+        self.0.keys().copied().filter(|pid| before.get(pid) != self.0.get(pid)).collect()
     }
 }
 

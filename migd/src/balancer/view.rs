@@ -197,18 +197,12 @@ fn seen(
     now_ms: u64,
 ) -> loadsched::Process {
     let part = families.part(process.kept.pid);
-    let allowed = match job.spec.any_of.as_slice() {
-        [] => Vec::new(),
-        names => {
-            let meant = nodes.iter().enumerate().filter(|(_, node)| means(names, node));
-            let mut allowed: Vec<usize> = meant.map(|(index, _)| index).collect();
-            // If none of the names is known, the process stays, rather than being allowed everywhere.
-            if allowed.is_empty() {
-                allowed.push(usize::MAX);
-            }
-            allowed
-        }
-    };
+    let mut allowed: Vec<usize> =
+        (0..nodes.len()).filter(|&at| means(&job.spec.any_of, &nodes[at])).collect();
+    // If none of the names is known, the process stays, rather than being allowed everywhere.
+    if allowed.is_empty() && !job.spec.any_of.is_empty() {
+        allowed.push(usize::MAX);
+    }
     let is_away = process.place.node() != state.own.name;
     // A guest that waits for its home is seldom seen running, but it does run.
     let uses = if is_away { (process.cpu.pct() / 100.0).min(1.0) } else { 0.0 };
@@ -217,7 +211,7 @@ fn seen(
     let is_parting = !is_away && state.policy.parting.contains(&process.kept.pid);
     let is_passing = is_parting || !is_away && process.holds.is_passing();
     let failing = state.policy.failing.avoided(process.kept.uid, Instant::now());
-    let is_lstay = process.place.node() == state.own.name && state.own.switches().lstay;
+    let is_lstay = !is_away && state.own.switches().lstay;
     loadsched::Process {
         pid: process.kept.pid,
         node: nodes.iter().position(|node| node.name == process.place.node()).unwrap_or(usize::MAX),

@@ -152,9 +152,8 @@ pub async fn take_all(daemon: &Arc<Daemon>) {
     let mut all = tokio::task::JoinSet::new();
     let pids = daemon.lock().jobs.checkpointed();
     for pid in pids {
-        let plan = daemon.lock().jobs.plan_of(pid);
-        plan.into_iter()
-            .for_each(|plan| drop(all.spawn(take_one(Arc::clone(daemon), pid, pid, plan.destination))));
+        let Some(plan) = daemon.lock().jobs.plan_of(pid) else { continue };
+        all.spawn(take_one(Arc::clone(daemon), pid, pid, plan.destination));
     }
     for why in all.join_all().await.into_iter().filter_map(Result::err) {
         tracing::warn!(why, "a job has got no last checkpoint");

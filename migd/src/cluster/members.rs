@@ -104,15 +104,11 @@ impl Members {
         if let Some(member) = self.up().find(|member| member.name == node) {
             return Ok(member.address);
         }
-        if self.all.iter().any(|member| member.identity.name == node) {
-            return Err(error(
-                ErrorKind::NodeDown,
-                what,
-                format!("node {node} is down"),
-                "see `mosctl nodes`",
-            ));
-        }
-        Err(error(ErrorKind::Failed, what, format!("there is no node `{node}`"), "see `mosctl nodes`"))
+        let (kind, why) = match self.all.iter().any(|member| member.identity.name == node) {
+            true => (ErrorKind::NodeDown, format!("node {node} is down")),
+            false => (ErrorKind::Failed, format!("there is no node `{node}`")),
+        };
+        Err(error(kind, what, why, "see `mosctl nodes`"))
     }
 
     /// The names that several nodes have which are not down, each with the addresses. Moves would go astray.
@@ -183,9 +179,7 @@ impl Members {
     /// The addresses of a seed, as far as they are known.
     pub fn addresses_of_seed(&self, seed: &str) -> Vec<SocketAddr> {
         parse_address(seed)
-            .map(|one| vec![one])
-            .or_else(|| self.resolved.get(seed).cloned())
-            .unwrap_or_default()
+            .map_or_else(|| self.resolved.get(seed).cloned().unwrap_or_default(), |one| vec![one])
     }
 
     pub fn seed_resolved(&mut self, name: String, addresses: Vec<SocketAddr>) {

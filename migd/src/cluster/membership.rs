@@ -140,7 +140,10 @@ pub async fn run(daemon: Arc<Daemon>, start_number: u64, mut inputs: mpsc::Recei
         };
         tokio::select! {
             input = inputs.recv() => match input {
-                Some(Input::Packet { from, packet }) => driver.packet(&from, &packet),
+                Some(Input::Packet { from, packet }) => {
+                    let result = driver.foca.handle_data(&packet, &mut driver.runtime);
+                    driver.settle_packet_of(Some(&from), result);
+                }
                 Some(Input::Leave(done)) => {
                     let result = driver.foca.leave_cluster(&mut driver.runtime);
                     driver.settle(result);
@@ -175,11 +178,6 @@ pub async fn run(daemon: Arc<Daemon>, start_number: u64, mut inputs: mpsc::Recei
 }
 
 impl Driver {
-    fn packet(&mut self, from: &str, bytes: &[u8]) {
-        let result = self.foca.handle_data(bytes, &mut self.runtime);
-        self.settle_packet_of(Some(from), result);
-    }
-
     /// Whether the claim of `teller` that a member is down comes as a surprise. A node that leaves tells so itself.
     fn is_rumour(&self, teller: &str, member: &Identity) -> bool {
         let mut suspects = self.suspects.iter().filter(|(_, since)| since.elapsed() >= RUMOUR);
@@ -412,8 +410,6 @@ fn load_members(state_dir: &Path) -> Vec<Identity> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::node;
-    use crate::node::unix_ms;
     use std::fs;
 
     #[test]

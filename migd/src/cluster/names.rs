@@ -130,20 +130,16 @@ pub fn has_place_for(state: &State, spec: &JobSpec) -> Result<(), ApiError> {
     }
     // A node that has not told its memory yet may have enough.
     let room = |node: &&NodeInfo| node.mem_total_bytes.saturating_add(node.swap_total_bytes);
-    let Some(largest) =
-        up.iter().copied().max_by_key(room).filter(|_| up.iter().all(|node| node.mem_total_bytes > 0))
-    else {
-        return Ok(());
-    };
-    match spec.mem_bytes.filter(|bytes| *bytes > room(&largest)) {
-        None => Ok(()),
-        Some(bytes) => {
-            let mib = |bytes: u64| bytes.div_ceil(1 << 20);
-            let what = format!("no node has {} MiB of memory", mib(bytes));
-            let why = format!("{} has the most: {} MiB", largest.name, mib(room(&largest)));
-            Err(error(ErrorKind::Failed, what, why, "ask for less (`mosrun -m`), or name other nodes"))
-        }
+    if let Some(largest) = up.iter().copied().max_by_key(room)
+        && up.iter().all(|node| node.mem_total_bytes > 0)
+        && let Some(bytes) = spec.mem_bytes.filter(|bytes| *bytes > room(&largest))
+    {
+        let mib = |bytes: u64| bytes.div_ceil(1 << 20);
+        let what = format!("no node has {} MiB of memory", mib(bytes));
+        let why = format!("{} has the most: {} MiB", largest.name, mib(room(&largest)));
+        return Err(error(ErrorKind::Failed, what, why, "ask for less (`mosrun -m`), or name other nodes"));
     }
+    Ok(())
 }
 
 /// The name of the node that a user means by `text`, if it is not this one.
@@ -154,13 +150,11 @@ pub fn other_node(state: &State, text: &str) -> Result<Option<String>, ApiError>
 /// The error for a word that is neither a node nor a class.
 fn unknown_name(element: &str, nodes: &[NodeInfo]) -> ApiError {
     let names = nodes.iter().map(|node| node.name.as_str());
-    let mut classes: Vec<&str> = nodes.iter().flat_map(|node| &node.classes).map(String::as_str).collect();
-    classes.sort_unstable();
-    classes.dedup();
+    let classes: BTreeSet<&str> = nodes.iter().flat_map(|node| &node.classes).map(String::as_str).collect();
     let hint = spelling::hint(element, names.clone().chain(classes.iter().copied()));
     let mut why = format!("the nodes are {}", names.collect::<Vec<_>>().join(", "));
     if !classes.is_empty() {
-        why = format!("{why}, the classes {}", classes.join(", "));
+        why = format!("{why}, the classes {}", Vec::from_iter(classes).join(", "));
     }
     let what = format!("`{element}` is neither a node nor a class");
     error(ErrorKind::Failed, what, format!("{why}{hint}"), "see `mosctl nodes`")

@@ -138,16 +138,11 @@ impl Troubles {
             Kind::Clock => trouble.at.elapsed() < LASTS || name_of(*peer).is_some(),
             _ => trouble.at.elapsed() < LASTS,
         });
-        let check = |((kind, peer), trouble): (&(Kind, IpAddr), &Trouble)| DoctorCheck {
-            name: kind.name().into(),
-            status: "degraded".into(),
-            found: match name_of(*peer) {
-                Some(name) => format!("{name} ({peer}): {}", trouble.what),
-                None => format!("{peer}: {}", trouble.what),
-            },
-            next: kind.next().into(),
-        };
-        current.map(check).collect()
+        let told = current.map(|((kind, peer), trouble)| {
+            let node = name_of(*peer).map_or(peer.to_string(), |name| format!("{name} ({peer})"));
+            setup::doctor::check(kind.name(), "degraded", format!("{node}: {}", trouble.what), kind.next())
+        });
+        told.collect()
     }
 }
 

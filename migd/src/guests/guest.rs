@@ -135,8 +135,7 @@ impl Guest {
     pub fn infos(&self, here: &str) -> Vec<ProcessInfo> {
         // If only the other processes have a PID, the first one has ended, and its children go on.
         let gone = self.pid.is_none() && !self.others.is_empty();
-        let own = (!gone).then(|| self.info(here)).flatten();
-        own.into_iter().chain(self.others.iter().filter_map(|other| other.info(here))).collect()
+        (!gone).then_some(self).into_iter().chain(&self.others).filter_map(|guest| guest.info(here)).collect()
     }
 
     /// Describes this process alone; `None`: it is not known yet which one it is.

@@ -95,7 +95,12 @@ impl Way {
             Way::Scope { behind, .. } => enter_scope(behind, pids),
             Way::Sessions => {
                 for pid in pids {
-                    heed(*pid, fs::write(format!("/proc/{pid}/autogroup"), if yields { "19" } else { "0" }));
+                    // A process that has just ended needs no place.
+                    if let Err(error) =
+                        fs::write(format!("/proc/{pid}/autogroup"), if yields { "19" } else { "0" })
+                    {
+                        tracing::debug!(pid, %error, "a guest stays where it is among the others");
+                    }
                 }
                 Ok(())
             }
@@ -168,13 +173,6 @@ pub fn make_group(folder: &Path) -> io::Result<()> {
         io::ErrorKind::InvalidInput,
         "control groups are elsewhere, mostly below /sys/fs/cgroup",
     ))
-}
-
-fn heed(pid: i32, placed: io::Result<()>) {
-    // A process that has just ended needs no place.
-    if let Err(error) = placed {
-        tracing::debug!(pid, %error, "a guest stays where it is among the others");
-    }
 }
 
 fn read(folder: &Path, name: &str) -> String {

@@ -79,12 +79,9 @@ impl Jobs {
                 && stat.parent == process.parent
                 && self.processes.get(&stat.parent).is_some_and(|parent| parent.kept.job == process.kept.job)
         };
-        let renewed: Vec<&Stat> = self
-            .processes
-            .iter()
-            .filter_map(|(pid, one)| stats.get(pid).filter(|stat| is_renewed(one, stat)))
-            .collect();
-        for stat in renewed {
+        let renewed =
+            self.all().filter_map(|one| stats.get(&one.kept.pid).filter(|stat| is_renewed(one, stat)));
+        for stat in renewed.collect::<Vec<_>>() {
             self.processes.entry(stat.pid).and_modify(|process| process.kept.start_time = stat.start_time);
             self.changed = true;
         }

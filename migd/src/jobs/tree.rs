@@ -71,9 +71,7 @@ impl Jobs {
 
     /// The descendants of `pid` that are on another node than it.
     pub fn scattered(&self, pid: i32) -> Vec<i32> {
-        let Some(node) = self.processes.get(&pid).map(|process| process.place.node()) else {
-            return Vec::new();
-        };
+        let Some(node) = self.get(pid).map(|process| process.place.node()) else { return Vec::new() };
         let mut family = self.family(pid);
         family.retain(|pid| self.processes.get(pid).is_some_and(|process| process.place.node() != node));
         family
@@ -87,9 +85,7 @@ impl Jobs {
             return self.together(root);
         }
         let mut family = self.family(pid);
-        family.retain(|pid| {
-            self.processes.get(pid).is_some_and(|other| other.place.node() == process.place.node())
-        });
+        family.retain(|&pid| self.get(pid).is_some_and(|other| other.place.node() == process.place.node()));
         family
     }
 

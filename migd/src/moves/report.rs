@@ -2,8 +2,7 @@
 
 use api::{FreezeInfo, MigrationInfo, PostCopyInfo, RoundInfo};
 use wire::control::MoveFigures;
-use wire::session::PulledFigures;
-use wire::session::RoundFigures;
+use wire::session::{PulledFigures, RoundFigures};
 
 /// Completes the report of a move that has succeeded.
 pub fn with_figures(info: MigrationInfo, figures: &MoveFigures) -> MigrationInfo {

@@ -87,31 +87,19 @@ impl Units {
     /// Asks the kernel for its units.
     pub fn find() -> Units {
         use nix::unistd::{SysconfVar, sysconf};
-        let ask = |what, usual: u64| {
-            sysconf(what)
-                .ok()
-                .flatten()
-                .and_then(|n| u64::try_from(n).ok())
-                .filter(|n| *n > 0)
-                .unwrap_or(usual)
-        };
+        let ask = |what, usual| sysconf(what).ok().flatten().filter(|n| *n > 0).map_or(usual, |n| n as u64);
         Units { ticks_per_second: ask(SysconfVar::CLK_TCK, 100), page: ask(SysconfVar::PAGE_SIZE, 4096) }
     }
 }
 
 /// Reads every process, by PID.
 pub fn scan(units: Units) -> io::Result<BTreeMap<i32, Stat>> {
-    let mut found = BTreeMap::new();
     let mut buffer = Vec::with_capacity(1024);
-    for entry in fs::read_dir("/proc")?.take(MAX_PROCESSES) {
-        let Some(pid) = entry.ok().and_then(|e| e.file_name().to_str()?.parse::<i32>().ok()) else {
-            continue;
-        };
-        if let Some(stat) = read_into(&format!("/proc/{pid}/stat"), units, &mut buffer) {
-            found.insert(pid, stat);
-        }
-    }
-    Ok(found)
+    let read = |entry: fs::DirEntry| {
+        let pid: i32 = entry.file_name().to_str()?.parse().ok()?;
+        Some((pid, read_into(&format!("/proc/{pid}/stat"), units, &mut buffer)?))
+    };
+    Ok(fs::read_dir("/proc")?.take(MAX_PROCESSES).flatten().filter_map(read).collect())
 }
 
 /// A process and its ancestors among `stats`. Their number bounds the walk, whatever parents `/proc` has shown.
@@ -240,28 +228,18 @@ pub fn runnable(
     has_rested: impl Fn(&Stat) -> bool,
 ) -> BTreeMap<i32, usize> {
     let mut buffer = Vec::with_capacity(1024);
-    let mut counts = BTreeMap::new();
-    for stat in stats.values() {
+    let mut count = |stat: &Stat| {
         if stat.threads <= 1 {
-            if stat.state == 'R' {
-                counts.insert(stat.pid, 1);
-            }
-            continue;
+            return usize::from(stat.state == 'R');
         }
         if stat.state != 'R' && has_rested(stat) {
-            continue;
+            return 0;
         }
-        let mut count = 0;
-        let Ok(tasks) = fs::read_dir(format!("/proc/{}/task", stat.pid)) else { continue };
-        for task in tasks.take(MAX_THREADS).flatten() {
-            let Some(path) = task.path().join("stat").to_str().map(str::to_string) else { continue };
-            count += usize::from(read_into(&path, units, &mut buffer).is_some_and(|t| t.state == 'R'));
-        }
-        if count > 0 {
-            counts.insert(stat.pid, count);
-        }
-    }
-    counts
+        let Ok(tasks) = fs::read_dir(format!("/proc/{}/task", stat.pid)) else { return 0 };
+        let read = |task: fs::DirEntry| read_into(task.path().join("stat").to_str()?, units, &mut buffer);
+        tasks.take(MAX_THREADS).flatten().filter_map(read).filter(|thread| thread.state == 'R').count()
+    };
+    stats.values().map(|stat| (stat.pid, count(stat))).filter(|(_, count)| *count > 0).collect()
 }
 
 /// The command line of a process, as `ps` shows it; empty if it has none (any more).

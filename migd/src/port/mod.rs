@@ -109,31 +109,21 @@ async fn prove(
             if let Some(clock) = clock {
                 daemon.peers.troubles.heard_clock(from, &clock);
             }
-            Ok(Some(peer))
+            return Ok(Some(peer));
         }
         PreambleKind::Queue => {
             peers::tune_for_queue(&stream)?;
             let (stream, gateway) = (acceptor.accept(stream).await?, daemon.queue.get().cloned());
             tokio::spawn(async move { gateway?.serve_peer(Box::new(stream)).await.ok() });
-            Ok(None)
         }
-        PreambleKind::Session => {
-            host_shepherds::session_arrived(daemon, preamble.token, stream)?;
-            Ok(None)
-        }
-        PreambleKind::Withdrawn => {
-            daemon.lock().guests.take_announced(&preamble.token);
-            Ok(None)
-        }
-        PreambleKind::Join => {
-            joining::serve(daemon, welcome, stream).await?;
-            Ok(None)
-        }
+        PreambleKind::Session => host_shepherds::session_arrived(daemon, preamble.token, stream)?,
+        PreambleKind::Withdrawn => _ = daemon.lock().guests.take_announced(&preamble.token),
+        PreambleKind::Join => joining::serve(daemon, welcome, stream).await?,
         PreambleKind::PageStream => {
-            host_shepherds::page_stream_arrived(daemon, preamble.token, stream).await?;
-            Ok(None)
+            host_shepherds::page_stream_arrived(daemon, preamble.token, stream).await?
         }
     }
+    Ok(None)
 }
 
 /// Serves one peer until it goes or misbehaves.
@@ -141,8 +131,7 @@ async fn serve_peer(daemon: &Arc<Daemon>, stream: PeerStream) -> io::Result<()> 
     let from = stream.get_ref().0.peer_addr()?.ip();
     let (reader, mut writer) = tokio::io::split(stream);
     let mut reader = BufReader::new(reader);
-    let hello = timeout(PROOF_LIMIT, protocol::read(&mut reader)).await;
-    let hello = hello??;
+    let hello = timeout(PROOF_LIMIT, protocol::read(&mut reader)).await??;
     let PeerMessage::Hello { version, name, .. } = hello else {
         return Err(io::Error::other("it did not say who it is"));
     };

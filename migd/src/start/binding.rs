@@ -79,19 +79,12 @@ pub fn starts_of(state: &State, spec: &JobSpec) -> Result<Option<Vec<String>>, A
 
 /// Fails if `-j` keeps a process from a node. Home always takes its own processes back.
 pub fn allows(state: &State, pid: i32, node: &str) -> Result<(), ApiError> {
-    let spec = state.jobs.spec_of(pid).filter(|spec| !spec.any_of.is_empty());
-    match spec.filter(|spec| node != state.own.name && !names::is_named(state, spec, node)) {
-        None => Ok(()),
-        Some(spec) => {
-            let why = format!("its job runs only on {} (`mosrun -j`)", spec.any_of.join(","));
-            Err(error(
-                ErrorKind::Refused,
-                format!("process {pid} was not moved to {node}"),
-                why,
-                "name one of these",
-            ))
-        }
+    let Some(spec) = state.jobs.spec_of(pid) else { return Ok(()) };
+    if spec.any_of.is_empty() || node == state.own.name || names::is_named(state, spec, node) {
+        return Ok(());
     }
+    let why = format!("its job runs only on {} (`mosrun -j`)", spec.any_of.join(","));
+    Err(error(ErrorKind::Refused, format!("process {pid} was not moved to {node}"), why, "name one of these"))
 }
 
 /// Chooses among the nodes on which a new job may start. Returns whether it has to move.

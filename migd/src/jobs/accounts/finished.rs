@@ -21,7 +21,8 @@ const MAX_FILES: usize = 16;
 /// The files of finished jobs.
 #[derive(Debug)]
 pub struct Finished {
-    folder: PathBuf,
+    /// The folder, for [`read`].
+    pub folder: PathBuf,
 }
 
 impl Finished {
@@ -30,11 +31,6 @@ impl Finished {
         let finished = Finished { folder: state_dir.join(FOLDER) };
         finished.prune(unix_ms());
         finished
-    }
-
-    /// The folder, for [`read`].
-    pub fn folder(&self) -> PathBuf {
-        self.folder.clone()
     }
 
     /// Adds a job. If the disk is full, only this list suffers.
@@ -95,7 +91,6 @@ pub fn read(folder: &Path) -> impl Iterator<Item = JobInfo> + use<> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::node::unix_ms;
 
     #[test]
     fn a_job_is_kept_for_a_week() {

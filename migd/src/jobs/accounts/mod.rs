@@ -143,8 +143,7 @@ impl Accounts {
 
     /// Opens the account of a job that has this process.
     pub fn open(&mut self, jobs: &Jobs, events: &mut Events, pid: i32) {
-        let Some(process) = jobs.processes.get(&pid) else { return };
-        let Some(job) = jobs.jobs.get(&process.kept.job) else { return };
+        let Some((process, job)) = jobs.get(pid).zip(jobs.job_of(pid)) else { return };
         let link = |name: &str| {
             let target = std::fs::read_link(format!("/proc/{pid}/{name}")).unwrap_or_default();
             target.to_string_lossy().into_owned()
@@ -214,7 +213,7 @@ impl Accounts {
 
     /// The highest number of a job that has ended.
     pub fn last_finished(&self) -> u64 {
-        finished::read(&self.finished.folder()).map(|job| job.id).max().unwrap_or(0)
+        finished::read(&self.finished.folder).map(|job| job.id).max().unwrap_or(0)
     }
 
     /// Takes in a move that has ended, or the loss of a process.
@@ -275,7 +274,7 @@ pub async fn list(daemon: &Daemon, caller: Caller, choice: Choice) -> Result<Res
             let row = account.row(is_last || account.missed_unix_ms.is_some());
             JobInfo { cpu_ms: state.jobs.cpu_ms_of(row.id).unwrap_or(row.cpu_ms), ..row }
         };
-        (state.accounts.open.values().map(row).collect::<Vec<_>>(), state.accounts.finished.folder())
+        (state.accounts.open.values().map(row).collect::<Vec<_>>(), state.accounts.finished.folder.clone())
     };
     open.sort_by_key(|job| job.ended_unix_ms.wrapping_sub(1));
     let listed = tokio::task::spawn_blocking(move || {
