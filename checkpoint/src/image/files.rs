@@ -65,6 +65,11 @@ impl FilesImage {
         first
     }
 
+    /// Each open file description that has a descriptor, with the lowest one.
+    pub fn numbered(&self) -> impl Iterator<Item = (i32, &OpenFile)> {
+        self.first_fds().into_iter().zip(&self.files).filter_map(|(fd, file)| Some((fd?, file)))
+    }
+
     /// For each open file description, its descriptors in the order of the table.
     pub fn by_file(&self) -> Vec<Vec<FdImage>> {
         let mut all = vec![Vec::new(); self.files.len()];

@@ -12,7 +12,7 @@ pub const MAX_SOCKETS: usize = 1 << 16;
 pub const MAX_MESSAGES: usize = 1 << 16;
 
 /// One socket.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SocketImage {
     /// Inode number.
     pub ino: u64,
@@ -83,9 +83,10 @@ impl SocketImage {
 }
 
 /// The other end of a connection.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Peer {
     /// The socket is not connected.
+    #[default]
     None,
     /// This socket of the image.
     Socket(u64),

@@ -1,6 +1,7 @@
 //! Encodes bytes that are mostly zero: the length, then runs of offset, length and bytes, with numbers of 32 bits.
 //! The AVX-512 registers in a thread's extended state alone take 1.6 KiB, and few threads use them.
 
+use crate::bytes::u32_within;
 use serde::de::Error;
 use serde::{Deserializer, Serializer};
 use serde_bytes::{ByteBuf, Bytes};
@@ -41,10 +42,7 @@ fn pack(bytes: &[u8]) -> Vec<u8> {
 }
 
 fn unpack(packed: &[u8]) -> Option<Vec<u8>> {
-    let number = |at: usize| {
-        let bytes = packed.get(at..at.checked_add(4)?)?;
-        Some(u32::from_le_bytes(bytes.try_into().ok()?) as usize)
-    };
+    let number = |at| u32_within(packed, at).map(|number| number as usize);
     let length = number(0).filter(|&length| length <= MAX)?;
     let mut out = vec![0; length];
     let (mut at, mut done) = (4, 0);

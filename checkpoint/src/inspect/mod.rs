@@ -230,27 +230,20 @@ fn inspect_family(
             inventory.blockers.push(blocker);
         }
     }
-    let mut of_tree = Vec::new();
+    let of_root = &mut found[0].1.blockers;
     // At home the processes keep their sessions and groups.
     if rules == Rules::Standalone {
         let relations = tree::relations(family);
-        relations::blockers(&relations, &tree::in_use, &mut of_tree);
-        shares::alive(family, &relations, &mut of_tree);
+        relations::blockers(&relations, &tree::in_use, of_root);
+        shares::alive(family, &relations, of_root);
     }
-    if let Some((_, inventory)) = found.first_mut() {
-        inventory.blockers.append(&mut of_tree);
-    }
-    if family.has(std::process::id() as i32)
-        && let Some((_, inventory)) = found.first_mut()
-    {
+    if family.has(std::process::id() as i32) {
         let what = "this program is one of its descendants, and would stop itself".to_string();
-        inventory.blockers.push(Blocker { kind: "tree", what });
+        of_root.push(Blocker { kind: "tree", what });
     }
-    if family.len() > crate::image::MAX_PROCESSES
-        && let Some((_, inventory)) = found.first_mut()
-    {
+    if family.len() > crate::image::MAX_PROCESSES {
         let what = format!("it has more than {} descendants", crate::image::MAX_PROCESSES);
-        inventory.blockers.push(Blocker { kind: "tree", what });
+        of_root.push(Blocker { kind: "tree", what });
     }
     Ok(found)
 }
@@ -375,8 +368,7 @@ pub fn shared_outside(pid: i32, family: &Family, vmas: &[Vma], files: &FilesImag
 }
 
 fn file_blockers(files: &FilesImage, rules: Rules, blockers: &mut Vec<Blocker>) {
-    for (file, fd) in files.files.iter().zip(files.first_fds()) {
-        let Some(fd) = fd else { continue };
+    for (fd, file) in files.numbered() {
         if let Some(why) = why_not_file(file, fd, rules) {
             blockers.push(Blocker { kind: "fd", what: format!("fd {fd}: {why}") });
         }

@@ -26,6 +26,7 @@ pub mod judge;
 
 use super::objects::{MAX_OBJECTS, ObjectImage};
 use super::{MAX_VDSO, ProcessImage, SupplementImage, codec};
+use crate::bytes::{u32_at, u64_at};
 use judge::{Judge, SAMPLE, Verdict};
 use std::cell::Cell;
 use std::io::{self, Read, Write};
@@ -461,7 +462,7 @@ impl<R: Read> StreamReader<R> {
     /// Reads the states of all processes, at least one. After that, [`Self::next`] returns objects and memory.
     pub fn states(&mut self) -> Result<Vec<ProcessImage>, StreamError> {
         let mut images = Vec::new();
-        while images.is_empty() || self.next_is_state()? {
+        while images.is_empty() || self.next_kind()? == Kind::State as u8 {
             match self.next()? {
                 Item::State(image) => images.push(*image),
                 _ => return Err(self.damaged("there is no state in it")),
@@ -475,10 +476,6 @@ impl<R: Read> StreamReader<R> {
             }
         }
         Ok(images)
-    }
-
-    fn next_is_state(&mut self) -> Result<bool, StreamError> {
-        Ok(self.next_kind()? == Kind::State as u8)
     }
 
     /// Whether the next item is an object.
@@ -640,29 +637,24 @@ impl<R: Read> StreamReader<R> {
             return Err(self.damaged("frames of two versions"));
         }
         self.version = header[4];
-        let long = |at: usize| u64::from_le_bytes(header[at..at + 8].try_into().expect("eight bytes"));
-        let word = |at: usize| u32::from_le_bytes(header[at..at + 4].try_into().expect("four bytes"));
-        if long(8) != self.sequence || header[7] != 0 {
+        if u64_at(&header, 8) != self.sequence || header[7] != 0 {
             return Err(self.damaged("frames are missing or out of order"));
         }
-        let length = word(24) as usize;
+        let length = u32_at(&header, 24) as usize;
         let is_state = [Kind::State as u8, Kind::Supplement as u8].contains(&header[5]);
         let limit = if is_state { codec::LIMIT } else { CHUNK };
         if length > limit {
             return Err(self.damaged("a frame over the limit"));
         }
-        let mut body = std::mem::take(&mut self.body);
-        body.clear();
+        self.body.clear();
         // The buffer grows with the bytes that really come: a false length allocates nothing.
-        let got = (&mut self.input).take(length as u64).read_to_end(&mut body);
-        self.body = body;
-        if got? != length {
+        if (&mut self.input).take(length as u64).read_to_end(&mut self.body)? != length {
             return Err(self.damaged("it ends in the middle of a frame"));
         }
-        if crc32c::crc32c_append(crc32c::crc32c(&header[..28]), &self.body) != word(28) {
+        if crc32c::crc32c_append(crc32c::crc32c(&header[..28]), &self.body) != u32_at(&header, 28) {
             return Err(self.damaged("wrong checksum"));
         }
-        Ok((header[5], header[6], long(16)))
+        Ok((header[5], header[6], u64_at(&header, 16)))
     }
 
     fn fill(&mut self, header: &mut [u8; HEADER]) -> Result<(), StreamError> {

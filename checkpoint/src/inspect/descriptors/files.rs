@@ -12,6 +12,7 @@ use linux::file_identity::{self, Identity};
 use linux::kcmp::Descriptions;
 use linux::proc::fdinfo::FdInfo;
 use linux::{fd, file_owner, private_fds, proc};
+use nix::sys::statfs::{FUSE_SUPER_MAGIC, FsType, HUGETLBFS_MAGIC, statfs};
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, HashMap};
 use std::fs;
@@ -270,29 +271,18 @@ fn namespace(link: &[u8]) -> FileKind {
     }
 }
 
+fn file_system(pid: i32, fd: i32) -> Option<FsType> {
+    let system = private_fds::ask(|| statfs(format!("/proc/{pid}/fd/{fd}").as_str()));
+    system.ok().map(|system| system.filesystem_type())
+}
+
 fn has_huge_pages(pid: i32, fd: i32) -> bool {
-    let system = private_fds::ask(|| nix::sys::statfs::statfs(format!("/proc/{pid}/fd/{fd}").as_str()));
-    system.is_ok_and(|system| system.filesystem_type() == nix::sys::statfs::HUGETLBFS_MAGIC)
+    file_system(pid, fd) == Some(HUGETLBFS_MAGIC)
 }
 
 /// Devices of FUSE file systems, which need not be asked for their type again: their server may be on another node.
-static ASKED: Devices = Devices(Mutex::new(BTreeMap::new()));
-
-struct Devices(Mutex<BTreeMap<u64, Instant>>);
-
-impl Devices {
-    /// The answer expires, as another file system may get the device number.
-    fn is_known(&self, device: u64) -> bool {
-        let known = self.0.lock();
-        known.get(&device).is_some_and(|at| at.elapsed() < NAME_TTL)
-    }
-
-    fn learn(&self, device: u64) {
-        let mut known = self.0.lock();
-        known.retain(|_, at| at.elapsed() < NAME_TTL);
-        known.insert(device, Instant::now());
-    }
-}
+/// The answer expires, as another file system may get the device number.
+static ASKED: Mutex<BTreeMap<u64, Instant>> = Mutex::new(BTreeMap::new());
 
 /// The kind of a file that holds the kernel's answers instead of data, by the file system's magic number.
 fn of_special_file_system(pid: i32, fd: i32, link: &[u8], found: Identity) -> Option<FileKind> {
@@ -301,17 +291,18 @@ fn of_special_file_system(pid: i32, fd: i32, link: &[u8], found: Identity) -> Op
     if libc::major(found.dev) != 0 || link.first() != Some(&b'/') {
         return None;
     }
-    if ASKED.is_known(found.dev) {
+    if ASKED.lock().get(&found.dev).is_some_and(|at| at.elapsed() < NAME_TTL) {
         return None;
     }
-    let system =
-        private_fds::ask(|| nix::sys::statfs::statfs(format!("/proc/{pid}/fd/{fd}").as_str())).ok()?;
-    if system.filesystem_type() == nix::sys::statfs::FUSE_SUPER_MAGIC {
-        ASKED.learn(found.dev);
+    let system = file_system(pid, fd)?;
+    if system == FUSE_SUPER_MAGIC {
+        let mut asked = ASKED.lock();
+        asked.retain(|_, at| at.elapsed() < NAME_TTL);
+        asked.insert(found.dev, Instant::now());
         return None;
     }
     let name = String::from_utf8_lossy(link);
-    match system.filesystem_type().0 {
+    match system.0 {
         libc::PROC_SUPER_MAGIC => Some(match process_of(link) {
             Some(pid) => FileKind::Proc { pid },
             None => FileKind::Unsupported { what: format!("a file of the process file system, {name}") },

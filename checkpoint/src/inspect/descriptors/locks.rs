@@ -37,8 +37,7 @@ fn parse(line: &str) -> Option<LockImage> {
 
 /// Names locks that cannot be carried, in an image or in what was read of a process.
 pub fn blockers(files: &FilesImage, rules: Rules, blockers: &mut Vec<Blocker>) {
-    for (file, fd) in files.files.iter().zip(files.first_fds()) {
-        let Some(fd) = fd else { continue };
+    for (fd, file) in files.numbered() {
         for lock in &file.locks {
             if let Some(why) = why_not(lock, rules) {
                 let name = String::from_utf8_lossy(&file.link);
@@ -68,12 +67,10 @@ fn why_not(lock: &LockImage, rules: Rules) -> Option<&'static str> {
 /// `/proc/locks` is not read: the kernel waits for a grace period of RCU first (`locks_start`, fs/locks.c), some
 /// milliseconds.
 pub fn of_others(pid: i32, family: &Family, files: &FilesImage, blockers: &mut Vec<Blocker>) {
-    let through_description = |file: &&OpenFile| {
+    let through_description = |file: &OpenFile| {
         file.locks.iter().any(|lock| matches!(lock.kind, LockKind::Flock | LockKind::Description))
     };
-    for (file, fd) in files.files.iter().zip(files.first_fds()).filter(|(file, _)| through_description(file))
-    {
-        let Some(fd) = fd else { continue };
+    for (fd, file) in files.numbered().filter(|(_, file)| through_description(file)) {
         let alike = family.open_outside().get(&(file.stat.0, file.stat.1)).into_iter().flatten();
         let mut same =
             alike.filter(|&&(other, number)| kcmp::same_file(pid, fd, other, number).unwrap_or(false));

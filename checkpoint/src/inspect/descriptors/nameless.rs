@@ -67,8 +67,7 @@ pub fn blockers(pid: i32, family: &Family, files: &FilesImage, rules: Rules, blo
         Rules::Standalone => is_nameless(file),
         Rules::Homed => file.kind.is_memfd(),
     };
-    for (file, fd) in files.files.iter().zip(files.first_fds()).filter(|(file, _)| concerned(file)) {
-        let Some(fd) = fd else { continue };
+    for (fd, file) in files.numbered().filter(|(_, file)| concerned(file)) {
         let Ok(meta) = fs::metadata(format!("/proc/{pid}/fd/{fd}")) else { continue };
         let why = why_not(file, &meta).or_else(|| {
             if meta.nlink() > 0 && !file.kind.is_memfd() {
@@ -76,19 +75,13 @@ pub fn blockers(pid: i32, family: &Family, files: &FilesImage, rules: Rules, blo
                 return None;
             }
             let other = holder_outside(family, (file.stat.0, file.stat.1))?;
-            let (name, what) = (String::from_utf8_lossy(&file.link), kind(file));
+            let name = String::from_utf8_lossy(&file.link);
+            let what = if file.kind.is_memfd() { "a memfd" } else { "a deleted file" };
             Some(format!("{what}, {name}, which process {other} has open as well"))
         });
         if let Some(why) = why {
             blockers.push(Blocker { kind: "fd", what: format!("fd {fd}: {why}") });
         }
-    }
-}
-
-fn kind(file: &OpenFile) -> &'static str {
-    match file.kind {
-        FileKind::Memfd | FileKind::HugeMemfd => "a memfd",
-        _ => "a deleted file",
     }
 }
 

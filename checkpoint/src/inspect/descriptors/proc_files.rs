@@ -72,8 +72,8 @@ pub fn mark_half_read(pid: i32, files: &mut FilesImage) {
 
 /// Has the lists of a process go on at their bookmarks, when all processes have their mappings again.
 pub fn go_to_marks(image: &ProcessImage) -> io::Result<()> {
-    for (fd, file) in image.files.first_fds().into_iter().zip(&image.files.files) {
-        if let (Some(fd), FileKind::Maps(mark)) = (fd, &file.kind) {
+    for (fd, file) in image.files.numbered() {
+        if let FileKind::Maps(mark) = &file.kind {
             mark.go_to(&file_of(image.pid, fd)?)?;
         }
     }
@@ -85,12 +85,11 @@ fn file_of(pid: i32, fd: i32) -> io::Result<File> {
 }
 
 fn named(files: &FilesImage, blocks: impl Fn(&OpenFile) -> bool) -> Vec<Blocker> {
-    let open = files.files.iter().zip(files.first_fds());
-    let blocking = open.filter(|(file, _)| matches!(file.kind, FileKind::Proc { .. }) && blocks(file));
-    let name = |(file, fd): (&OpenFile, Option<i32>)| {
-        let what =
-            format!("fd {}: a file of the process file system, {}", fd?, String::from_utf8_lossy(&file.link));
-        Some(Blocker { kind: "fd", what })
+    let blocking =
+        files.numbered().filter(|(_, file)| matches!(file.kind, FileKind::Proc { .. }) && blocks(file));
+    let name = |(fd, file): (i32, &OpenFile)| {
+        let name = String::from_utf8_lossy(&file.link);
+        Blocker { kind: "fd", what: format!("fd {fd}: a file of the process file system, {name}") }
     };
-    blocking.filter_map(name).collect()
+    blocking.map(name).collect()
 }

@@ -2,6 +2,7 @@
 
 use crate::image::{FileKind, FilesImage, OpenFile};
 use crate::inspect::Blocker;
+use crate::inspect::family::{descriptors_of, strangers_to};
 use linux::proc::fdinfo::FdInfo;
 use linux::proc::status::Stat;
 use linux::{file_identity, proc};
@@ -106,13 +107,10 @@ fn whose_terminals(
             (_, Some(device)) if device == file.stat.3 => TerminalOwner::Its,
             (Some(index), _) => TerminalOwner::Others(index),
             // The device is /dev/tty.
-            (None, Some(device)) if file.stat.3 == libc::makedev(5, 0) => {
-                match index_of(device).filter(|index| masters.contains_key(index)) {
-                    Some(index) => TerminalOwner::Slave(index),
-                    None => TerminalOwner::Its,
-                }
+            (None, _) if file.stat.3 == libc::makedev(5, 0) => {
+                let index = controlling.and_then(index_of).filter(|index| masters.contains_key(index));
+                index.map_or(TerminalOwner::Its, TerminalOwner::Slave)
             }
-            (None, None) if file.stat.3 == libc::makedev(5, 0) => TerminalOwner::Its,
             (None, _) => TerminalOwner::Device,
         })
     };
@@ -155,12 +153,8 @@ pub fn blockers(tables: &[(i32, &FilesImage)], family: &[i32]) -> Vec<(i32, Bloc
         return Vec::new();
     }
     let ours = tables.first().and_then(|&(pid, _)| instance(pid));
-    let inside: BTreeSet<i32> = family.iter().copied().collect();
     let mut found = Vec::new();
-    for pid in proc::pids()
-        .into_iter()
-        .filter(|&pid| !inside.contains(&pid) && !crate::inspect::processes::family::is_ours(pid))
-    {
+    for pid in strangers_to(family) {
         for index in of_stranger(pid, ours) {
             if let Some(&(owner, fd)) = masters.get(&index) {
                 let comm = proc::read(pid, "comm").unwrap_or_default();
@@ -200,8 +194,7 @@ fn of_stranger(pid: i32, ours: Option<u64>) -> BTreeSet<u32> {
     let shares = is_ours(instance(pid));
     let mut found: BTreeSet<u32> =
         controlling(pid).and_then(index_of).filter(|_| shares).into_iter().collect();
-    let Ok(dir) = fs::read_dir(format!("/proc/{pid}/fd")) else { return found };
-    for entry in dir.flatten() {
+    for entry in descriptors_of(pid) {
         let Ok(link) = fs::read_link(entry.path()) else { continue };
         let Some(text) = link.to_str() else { continue };
         let device = || file_identity::of(&entry.path()).ok().map(|found| found.dev);

@@ -124,19 +124,7 @@ pub fn parse(text: &str) -> Vec<PosixTimer> {
         let Some((key, value)) = line.split_once(": ") else { continue };
         if key == "ID" {
             let Ok(id) = value.parse() else { continue };
-            out.push(PosixTimer {
-                id,
-                clock: 0,
-                notify: libc::SIGEV_NONE,
-                signo: 0,
-                value: 0,
-                tid: 0,
-                interval_ns: 0,
-                value_ns: 0,
-                overrun: 0,
-                due_ns: None,
-                owner: 0,
-            });
+            out.push(PosixTimer { id, notify: libc::SIGEV_NONE, ..PosixTimer::default() });
             continue;
         }
         let Some(timer) = out.last_mut() else { continue };

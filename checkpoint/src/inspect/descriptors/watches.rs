@@ -1,6 +1,7 @@
 //! The files that epolls and inotifies watch, and how a restore finds them again.
 
 use crate::image::{EpollTarget, FileKind, FilesImage, WatchImage};
+use crate::inspect::family::descriptors_of;
 use linux::fd::{copy_of, pidfd_getfd, pidfd_open};
 use linux::file_handle::{self, FileHandle};
 use linux::file_identity::{self, Identity};
@@ -53,8 +54,7 @@ pub fn epoll(pid: i32, fd: i32, family: &[i32], targets: Vec<(EpollTarget, u64)>
 fn elsewhere(pid: i32, family: &[i32], ino: u64, is: &dyn Fn(i32, i32) -> bool) -> Option<(i32, i32)> {
     let relatives = family.iter().copied().filter(|&other| other != pid);
     std::iter::once(pid).chain(relatives).find_map(|of| {
-        let dir = fs::read_dir(format!("/proc/{of}/fd")).ok()?;
-        let number = dir.flatten().find_map(|entry| {
+        let number = descriptors_of(of).find_map(|entry| {
             let number = entry.file_name().to_str()?.parse().ok()?;
             let alike = ino == 0 || file_identity::of(&entry.path()).is_ok_and(|found| found.ino == ino);
             (alike && is(of, number)).then_some(number)
@@ -69,7 +69,7 @@ pub fn inotify(pid: i32, fd: i32, mut watches: Vec<WatchImage>) -> FileKind {
     if copy.and_then(|copy| pipe::filled(copy.as_fd())).unwrap_or(0) > 0 {
         return FileKind::Unsupported { what: "an inotify with events that have not been read yet".into() };
     }
-    let mut finder = Finder::new(pid);
+    let mut finder = Finder { pid, ..Finder::default() };
     for watch in &mut watches {
         watch.path = finder.path_of(watch).unwrap_or_default();
         // A removed file can be watched again if the process has it open.
@@ -89,6 +89,7 @@ pub fn inotify(pid: i32, fd: i32, mut watches: Vec<WatchImage>) -> FileKind {
 }
 
 /// Finds the names of watched files.
+#[derive(Default)]
 struct Finder {
     pid: i32,
     mounts: Mounts,
@@ -99,10 +100,6 @@ struct Finder {
 }
 
 impl Finder {
-    fn new(pid: i32) -> Finder {
-        Finder { pid, mounts: Mounts::default(), candidates: None, open: None }
-    }
-
     fn path_of(&mut self, watch: &WatchImage) -> Option<Vec<u8>> {
         // Through a mount of another folder or subvolume, the file has a wrong path.
         let mut by_handle = self.mounts.open_watched(watch).filter_map(|file| {
@@ -110,17 +107,14 @@ impl Finder {
             Some(path.into_os_string().into_vec())
         });
         by_handle.find(|path| is_watched(path, watch)).or_else(|| {
-            let pid = self.pid;
-            let candidates = self.candidates.get_or_insert_with(|| candidates(pid));
+            let candidates = self.candidates.get_or_insert_with(|| candidates(self.pid));
             candidates.iter().find(|path| is_watched(path, watch)).cloned()
         })
     }
 
     fn is_open(&mut self, watch: &WatchImage) -> bool {
-        let pid = self.pid;
         let open = self.open.get_or_insert_with(|| {
-            let files = fs::read_dir(format!("/proc/{pid}/fd")).into_iter().flatten().flatten();
-            files.filter_map(|entry| file_identity::of(&entry.path()).ok()).collect()
+            descriptors_of(self.pid).filter_map(|entry| file_identity::of(&entry.path()).ok()).collect()
         });
         open.iter().any(|found| is_same(watch, found.dev, found.ino))
     }
@@ -203,8 +197,7 @@ pub fn unescaped(text: &str) -> std::path::PathBuf {
 /// Paths that a process uses: its open files, its directories, and the directories above all of these.
 fn candidates(pid: i32) -> Vec<Vec<u8>> {
     let names = ["cwd", "root", "exe"].map(str::to_string);
-    let numbers = fs::read_dir(format!("/proc/{pid}/fd")).into_iter().flatten().flatten();
-    let files = numbers.filter_map(|entry| Some(format!("fd/{}", entry.file_name().to_str()?)));
+    let files = descriptors_of(pid).filter_map(|entry| Some(format!("fd/{}", entry.file_name().to_str()?)));
     let mut out = BTreeSet::new();
     for name in names.into_iter().chain(files) {
         let Ok(mut path) = proc::link(pid, &name) else { continue };

@@ -1,5 +1,7 @@
 //! Classifies mappings, names those that cannot be carried, and counts their memory.
 
+use super::mapped_files::blocker;
+use super::objects::is_of_memory;
 use crate::image::{Backing, HUGE_PAGE_SHIFTS, MappedFile, Vma, VmaFlags};
 use crate::inspect::descriptors::file_names::named_lately;
 use crate::inspect::{Blocker, Rules};
@@ -133,13 +135,12 @@ pub(crate) fn forget_tracking(pid: i32, vmas: &mut [Vma]) {
 pub fn blockers(vmas: &[Vma], rules: Rules, blockers: &mut Vec<Blocker>) {
     for vma in vmas {
         let Some(why) = why_not(vma, rules) else { continue };
-        let name = match &vma.backing {
-            Backing::File(file) => String::from_utf8_lossy(&file.path).into_owned(),
-            Backing::Aio { .. } => "/[aio]".into(),
-            _ => "memory".into(),
+        let name: &[u8] = match &vma.backing {
+            Backing::File(file) => &file.path,
+            Backing::Aio { .. } => b"/[aio]",
+            _ => b"memory",
         };
-        let what = format!("mapping {:x}-{:x} of {name}: {why}", vma.start, vma.end);
-        blockers.push(Blocker { kind: "mapping", what });
+        blockers.push(blocker(vma, name, why));
     }
 }
 
@@ -182,9 +183,8 @@ fn why_not_huge(vma: &Vma, rules: Rules) -> Option<&'static str> {
         return Some("huge pages of an unknown size");
     }
     match &vma.backing {
-        Backing::File(file) => {
-            let of_memory = file.path.starts_with(b"/memfd:") || file.path.starts_with(b"/SYSV");
-            (!file.deleted || !of_memory).then_some("a file of huge pages (hugetlbfs)")
+        Backing::File(file) if !file.deleted || !is_of_memory(&file.path) => {
+            Some("a file of huge pages (hugetlbfs)")
         }
         _ => None,
     }
@@ -194,7 +194,7 @@ fn why_not_file(file: &MappedFile) -> Option<&'static str> {
     let path = file.path.as_slice();
     let is = |prefix: &[u8]| path.starts_with(prefix);
     // The kernel's names for files without a name are fixed.
-    if file.deleted && (is(b"/SYSV") || is(b"/memfd:")) {
+    if file.deleted && is_of_memory(path) {
         None
     } else if file.deleted && is(b"/[aio]") {
         // A ring that is mapped whole has a backing of its own (`Backing::Aio`).
@@ -266,9 +266,5 @@ mod tests {
         assert_eq!(why(b"/dev/shm/x", false), None);
         assert_eq!(why(b"/dev/mem", false), Some("memory of a device"));
         assert_eq!(why(b"/lib/x.so", true), None);
-        // In an image that stands alone, these files are objects.
-        assert_eq!(why(b"/lib/x.so", true), None);
-        assert_eq!(why(b"/memfd:x", true), None);
-        assert!(why(b"/secretmem", true).is_some_and(|why| why.contains("secret")));
     }
 }

@@ -37,11 +37,15 @@ fn without_name(vma: &Vma) -> Option<(u64, u64, &[u8])> {
     }
 }
 
+/// Whether a path is the kernel's name for a memfd or a System V segment.
+pub fn is_of_memory(path: &[u8]) -> bool {
+    path.starts_with(b"/memfd:") || path.starts_with(b"/SYSV")
+}
+
 /// Whether writes to a mapping go to a deleted file. Where files stay at home, only such a deleted file may be an
 /// object.
 pub fn writes_to_deleted(vma: &Vma) -> bool {
-    let of_its_own = |path: &[u8]| path.starts_with(b"/memfd:") || path.starts_with(b"/SYSV");
-    let writes = |file: &MappedFile| file.deleted && file.may_write && !of_its_own(&file.path);
+    let writes = |file: &MappedFile| file.deleted && file.may_write && !is_of_memory(&file.path);
     vma.shared && matches!(&vma.backing, Backing::File(file) if writes(file))
 }
 
@@ -89,9 +93,7 @@ fn why_not_deleted(pid: i32, family: &Family, vma: &Vma) -> Option<Blocker> {
             format!("a file mapped shared and writable, which {use_of_it}")
         }
     };
-    let name = String::from_utf8_lossy(&file.path);
-    let what = format!("mapping {:x}-{:x} of {name}: {why}", vma.start, vma.end);
-    Some(Blocker { kind: "mapping", what })
+    Some(super::mapped_files::blocker(vma, &file.path, &why))
 }
 
 /// Names shared anonymous memory that a process outside the family maps as well.

@@ -3,7 +3,7 @@
 
 use super::parallel;
 use crate::image::{Backing, Vma};
-use linux::file_identity;
+use linux::file_identity::{self, Identity};
 use linux::kcmp::{self, Shared};
 use linux::proc::fdinfo::FdInfo;
 use linux::proc::status::Stat;
@@ -135,9 +135,7 @@ impl Family {
     pub fn may_have_both_ends(&self, pipe: u64) -> bool {
         let found = self.two_ended.get_or_init(|| {
             let mut ends: BTreeMap<u64, u32> = BTreeMap::new();
-            for entry in
-                self.iter().filter_map(|pid| fs::read_dir(format!("/proc/{pid}/fd")).ok()).flatten().flatten()
-            {
+            for entry in self.iter().flat_map(|&pid| descriptors_of(pid)) {
                 let Ok(link) = fs::read_link(entry.path()) else { continue };
                 if link.as_os_str().as_encoded_bytes().starts_with(b"socket:") {
                     return None;
@@ -214,8 +212,8 @@ impl Family {
         self.open_outside.get_or_init(|| {
             let mut found: BTreeMap<(u64, u64), Vec<(i32, i32)>> = BTreeMap::new();
             for pid in self.outsiders().filter(|&other| !is_ours(other)) {
-                for (id, fd) in named_files_of(pid) {
-                    found.entry(id).or_default().push((pid, fd));
+                for (fd, file) in named_files_of(pid) {
+                    found.entry((file.dev, file.ino)).or_default().push((pid, fd));
                 }
             }
             found
@@ -270,7 +268,7 @@ impl Family {
                 .filter(shares)
                 .collect();
         }
-        let sharers = self.sharers.get_or_init(|| SHARED.map(|(what, _)| sharers_of(what)));
+        let sharers = self.sharers.get_or_init(|| SHARED.map(|(what, _)| sort_sharers(&proc::pids(), what)));
         let mut found = Vec::new();
         for (what, sets) in sharers.iter().enumerate() {
             let set = sets.iter().find(|set| set.contains(&pid));
@@ -287,6 +285,17 @@ pub fn is_ours(pid: i32) -> bool {
     pid == us || kcmp::shared(us, pid, Shared::Files) == Ok(true)
 }
 
+/// The processes outside of a family, without this program.
+pub(crate) fn strangers_to(family: &[i32]) -> impl Iterator<Item = i32> {
+    let inside: BTreeSet<i32> = family.iter().copied().collect();
+    proc::pids().into_iter().filter(move |&pid| !inside.contains(&pid) && !is_ours(pid))
+}
+
+/// The entries of `/proc/PID/fd`. A process that has ended has none.
+pub(crate) fn descriptors_of(pid: i32) -> impl Iterator<Item = fs::DirEntry> {
+    fs::read_dir(format!("/proc/{pid}/fd")).into_iter().flatten().flatten()
+}
+
 fn parent(pid: i32) -> Option<i32> {
     Stat::read(pid).ok()?.number(4).map(|parent| parent as i32)
 }
@@ -297,8 +306,7 @@ fn line_of(pid: i32) -> impl Iterator<Item = i32> {
 }
 
 fn pipes_of(pid: i32) -> Vec<u64> {
-    let Ok(dir) = fs::read_dir(format!("/proc/{pid}/fd")) else { return Vec::new() };
-    dir.flatten().filter_map(|entry| pipe_named(&fs::read_link(entry.path()).ok()?)).collect()
+    descriptors_of(pid).filter_map(|entry| pipe_named(&fs::read_link(entry.path()).ok()?)).collect()
 }
 
 fn pipe_named(link: &Path) -> Option<u64> {
@@ -306,24 +314,16 @@ fn pipe_named(link: &Path) -> Option<u64> {
 }
 
 fn fifos_of(pid: i32) -> Vec<(u64, u64)> {
-    let Ok(dir) = fs::read_dir(format!("/proc/{pid}/fd")) else { return Vec::new() };
-    let identity = |entry: fs::DirEntry| {
-        // Most open files have no path as their name, and need no further look.
-        fs::read_link(entry.path()).ok().filter(|link| link.is_absolute())?;
-        let found = file_identity::of(&entry.path()).ok()?;
-        found.is(libc::S_IFIFO).then_some((found.dev, found.ino))
-    };
-    dir.flatten().filter_map(identity).collect()
+    let fifos = named_files_of(pid).filter(|(_, file)| file.is(libc::S_IFIFO));
+    fifos.map(|(_, file)| (file.dev, file.ino)).collect()
 }
 
-fn named_files_of(pid: i32) -> Vec<((u64, u64), i32)> {
-    let Ok(dir) = fs::read_dir(format!("/proc/{pid}/fd")) else { return Vec::new() };
-    let identity = |entry: fs::DirEntry| {
+fn named_files_of(pid: i32) -> impl Iterator<Item = (i32, Identity)> {
+    descriptors_of(pid).filter_map(|entry| {
+        // Most open files have no path as their name, and need no further look.
         fs::read_link(entry.path()).ok().filter(|link| link.is_absolute())?;
-        let found = file_identity::of(&entry.path()).ok()?;
-        Some(((found.dev, found.ino), entry.file_name().to_str()?.parse().ok()?))
-    };
-    dir.flatten().filter_map(identity).collect()
+        Some((entry.file_name().to_str()?.parse().ok()?, file_identity::of(&entry.path()).ok()?))
+    })
 }
 
 /// A mapping of a file, as `maps` shows it.
@@ -356,13 +356,8 @@ impl Mapping {
     }
 }
 
-/// The sets of processes of the machine that share `what`. kcmp(2) tells an order, so a process finds its set among n
-/// others in log n comparisons.
-fn sharers_of(what: Shared) -> Vec<Vec<i32>> {
-    sort_sharers(&proc::pids(), what)
-}
-
-/// The sets of processes among `pids` that share `what`. Each set has at least two.
+/// The sets of processes among `pids` that share `what`. Each set has at least two. kcmp(2) tells an order, so a process
+/// finds its set among n others in log n comparisons.
 pub fn sort_sharers(pids: &[i32], what: Shared) -> Vec<Vec<i32>> {
     let mut sets: Vec<Vec<i32>> = Vec::new();
     for &pid in pids {
@@ -422,7 +417,7 @@ mod tests {
 
     #[test]
     fn pipes_of_others_are_found() {
-        let (reading, _writing) = nix::unistd::pipe().expect("a pipe");
+        let (reading, _writing) = std::io::pipe().expect("a pipe");
         let ino = nix::sys::stat::fstat(&reading).expect("stat").st_ino;
         assert!(Family::of(vec![1]).is_pipe_outside(ino));
         assert!(!Family::of(vec![std::process::id() as i32]).is_pipe_outside(ino));

@@ -77,14 +77,8 @@ fn name_strangers(
                 FileKind::Pidfd { .. } => "a pidfd".into(),
                 _ => format!("{}, a file", String::from_utf8_lossy(&file.link)),
             };
-            let what = format!(
-                "fd {}: {name} of process {id}, which is not {} with it",
-                fd.fd,
-                match rules {
-                    Rules::Standalone => "saved",
-                    Rules::Homed => "moved",
-                }
-            );
+            let carried = if rules == Rules::Standalone { "saved" } else { "moved" };
+            let what = format!("fd {}: {name} of process {id}, which is not {carried} with it", fd.fd);
             blockers.push(Blocker { kind: "fd", what });
         }
     }

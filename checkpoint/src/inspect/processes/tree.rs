@@ -432,11 +432,8 @@ pub fn tracer_in(what: &str) -> Option<i32> {
 }
 
 fn of_thread(tid: i32, thread: &Status, process: &Status, rules: Rules) -> Option<(&'static str, String)> {
-    match thread.decimal("TracerPid") {
-        Some(0) | None => {}
-        Some(tracer) => {
-            return Some(("kernel", format!("{TRACED_BY}{tracer} (a debugger or strace)")));
-        }
+    if let Some(tracer @ 1..) = thread.decimal("TracerPid") {
+        return Some(("kernel", format!("{TRACED_BY}{tracer} (a debugger or strace)")));
     }
     match thread.decimal("Seccomp") {
         Some(0) | None => {}

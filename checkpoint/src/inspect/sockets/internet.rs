@@ -334,10 +334,8 @@ impl Internet {
         if events(copy).contains(PollFlags::POLLERR) {
             return Some("which has an error to tell".into());
         }
-        if let Some((group, device)) = groups::membership(copy, self.groups.get_or_init(groups::all)) {
-            return Some(format!("which is a member of the group {group} on {device}"));
-        }
-        None
+        let (group, device) = groups::membership(copy, self.groups.get_or_init(groups::all))?;
+        Some(format!("which is a member of the group {group} on {device}"))
     }
 }
 

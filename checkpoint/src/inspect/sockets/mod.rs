@@ -13,10 +13,10 @@ pub mod reuse;
 mod status;
 pub mod staying;
 
-use super::processes::family::Family;
+use super::processes::family::{Family, descriptors_of, strangers_to};
 use super::{Blocker, Rules};
 use crate::image::{FileKind, FilesImage};
-use internet::{Holders, Internet};
+use internet::{Holders, Internet, state};
 use linux::fd::{pidfd_getfd, pidfd_open};
 use linux::sock_diag::{self, InetSocket, UnixSocket};
 use linux::{proc, socket, socket_address as address};
@@ -29,9 +29,6 @@ use std::os::fd::{AsFd, BorrowedFd};
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
-
-const TCP_ESTABLISHED: u8 = 1;
-const TCP_LISTEN: u8 = 10;
 
 /// The kind of a [`Blocker`] for a TCP connection with others. An image can have such a socket if the connection may
 /// end ([`Others::End`]).
@@ -231,10 +228,9 @@ impl Sockets {
         // still there.
         let of_server = self.outside.get(&server.ino.into()).and_then(|&pid| proc::link(pid, "cwd").ok());
         let directories = of_server.into_iter().chain([b"/".to_vec()]);
-        let paths = directories
+        let mut paths = directories
             .map(|directory| Path::new(OsStr::from_bytes(&directory)).join(OsStr::from_bytes(&server.name)));
-        let found =
-            paths.into_iter().find(|path| fs::metadata(path).is_ok_and(|meta| meta.ino() as u32 == ino))?;
+        let found = paths.find(|path| fs::metadata(path).is_ok_and(|meta| meta.ino() as u32 == ino))?;
         address::unix(found.as_os_str().as_bytes())
     }
 
@@ -268,35 +264,24 @@ pub fn holder(ino: u64) -> Option<String> {
 }
 
 fn holders_outside(family: &[i32]) -> BTreeMap<u64, i32> {
-    let inside: BTreeSet<i32> = family.iter().copied().collect();
-    let outside = proc::pids()
-        .into_iter()
-        .filter(|&pid| !inside.contains(&pid) && !super::processes::family::is_ours(pid));
-    outside.flat_map(|pid| held_by(pid).map(move |ino| (ino, pid))).collect()
+    strangers_to(family).flat_map(|pid| held_by(pid).map(move |ino| (ino, pid))).collect()
 }
 
 /// The inode numbers of a process' sockets.
 fn held_by(pid: i32) -> impl Iterator<Item = u64> {
-    fs::read_dir(format!("/proc/{pid}/fd")).into_iter().flatten().filter_map(|entry| {
-        fs::read_link(entry.ok()?.path())
-            .ok()?
-            .to_str()?
-            .strip_prefix("socket:[")?
-            .strip_suffix(']')?
-            .parse()
-            .ok()
+    descriptors_of(pid).filter_map(|entry| {
+        let link = fs::read_link(entry.path()).ok()?;
+        link.to_str()?.strip_prefix("socket:[")?.strip_suffix(']')?.parse().ok()
     })
 }
 
 /// The sockets of a descriptor table: inode number, first descriptor, description.
 pub fn of_table(files: &FilesImage) -> Vec<(u64, i32, &str)> {
-    let described = files.files.iter().zip(files.first_fds());
-    described
-        .filter_map(|(file, fd)| match &file.kind {
-            FileKind::Socket { what } => Some((file.stat.1, fd?, what.as_str())),
-            _ => None,
-        })
-        .collect()
+    let sockets = files.numbered().filter_map(|(fd, file)| match &file.kind {
+        FileKind::Socket { what } => Some((file.stat.1, fd, what.as_str())),
+        _ => None,
+    });
+    sockets.collect()
 }
 
 /// Names sockets that cannot be carried, in the tables of processes that are carried together and still run. With
@@ -374,10 +359,10 @@ fn is_datagram(socket: &UnixSocket) -> bool {
 
 /// Whether a socket is an end of a connection.
 pub fn is_connected(socket: &UnixSocket) -> bool {
-    !is_datagram(socket) && socket.state == TCP_ESTABLISHED
+    !is_datagram(socket) && socket.state == state::ESTABLISHED
 }
 
 /// Whether a socket listens.
 pub fn listens(socket: &UnixSocket) -> bool {
-    socket.state == TCP_LISTEN
+    socket.state == state::LISTEN
 }

@@ -98,17 +98,9 @@ mod tests {
             kind,
             protocol,
             name: address::write(libc::AF_INET, at.parse().expect("an address")).expect("of IPv4"),
-            file: None,
-            peer: Peer::None,
             listening,
-            shutdown: 0,
-            peer_ids: None,
-            queue: Vec::new(),
             options: options.iter().map(option).collect(),
-            filter: Vec::new(),
-            underway: Vec::new(),
-            peer_name: Vec::new(),
-            owner: 0,
+            ..SocketImage::default()
         }
     }
 

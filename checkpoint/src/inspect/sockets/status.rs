@@ -1,7 +1,7 @@
 //! The state, events and addresses of a TCP or UDP socket, as a copy of it tells them.
 
-use linux::{socket, socket_address as address};
-use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
+use linux::{fd, socket, socket_address as address};
+use nix::poll::PollFlags;
 use std::net::IpAddr;
 use std::os::fd::BorrowedFd;
 
@@ -28,11 +28,8 @@ pub fn tcp_state(copy: BorrowedFd<'_>) -> u8 {
 
 /// Events that poll(2) reports for a socket.
 pub fn events(copy: BorrowedFd<'_>) -> PollFlags {
-    let mut asked = [PollFd::new(copy, PollFlags::POLLIN | PollFlags::POLLPRI)];
-    match poll(&mut asked, PollTimeout::ZERO) {
-        Ok(_) => asked[0].revents().unwrap_or(PollFlags::empty()),
-        Err(_) => PollFlags::empty(),
-    }
+    let told = fd::events_now(copy, (libc::POLLIN | libc::POLLPRI) as u16);
+    PollFlags::from_bits_truncate(told.unwrap_or(0) as i16)
 }
 
 /// Whether an address is one of the loopback device, or none.

@@ -86,7 +86,7 @@ pub fn of_internet(tables: &[(i32, &FilesImage)], relatives: &[i32], with_sender
         );
     }
     let is_apart = |relative: &&i32| !ours.is_empty() && tables.iter().all(|(pid, _)| pid != *relative);
-    let theirs = held_by_all(&mut relatives.iter().filter(is_apart).copied());
+    let theirs: BTreeSet<u64> = relatives.iter().filter(is_apart).copied().flat_map(held_by).collect();
     let mut places = HashMap::new();
     for (place, one) in ours.iter().enumerate() {
         places.insert((one.kind, one.local, one.remote), place);
@@ -96,7 +96,7 @@ pub fn of_internet(tables: &[(i32, &FilesImage)], relatives: &[i32], with_sender
     // The look at all sockets takes milliseconds, also in a freeze.
     let all = LazyCell::new(|| Internet::look().ok());
     // A running process may have accepted a connection since its table was read.
-    let held = LazyCell::new(|| held_by_all(&mut tables.iter().map(|(pid, _)| *pid)));
+    let held = LazyCell::new(|| tables.iter().flat_map(|(pid, _)| held_by(*pid)).collect::<BTreeSet<u64>>());
     // `None`: the socket goes along. Otherwise, whether it leads to a relative.
     let stays = |own: &Endpoints| {
         let is_shared = |one: &Endpoints| theirs.contains(&one.socket.ino);
@@ -129,17 +129,7 @@ pub fn of_internet(tables: &[(i32, &FilesImage)], relatives: &[i32], with_sender
             _ => own.is_beyond_loopback().then_some(false),
         }
     };
-    let mut found = Vec::new();
-    for (own, of_job) in ours.iter().filter_map(|own| Some((own.socket, stays(own)?))) {
-        found.push(Staying { is_of_job: of_job, ..own });
-    }
-    found
-}
-
-fn held_by_all(pids: &mut dyn Iterator<Item = i32>) -> BTreeSet<u64> {
-    let mut all = BTreeSet::new();
-    all.extend(pids.flat_map(held_by));
-    all
+    ours.iter().filter_map(|own| Some(Staying { is_of_job: stays(own)?, ..own.socket })).collect()
 }
 
 /// Whether a socket is one of TCP whose reads wait for one byte, and whose close does not wait.
