@@ -10,30 +10,24 @@ use linux::proc::fdinfo::FdInfo;
 use nix::errno::Errno;
 use nix::sys::eventfd::{EfdFlags, EventFd};
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd};
-use std::sync::OnceLock;
+use std::sync::LazyLock;
+
+/// Whether this kernel's `fdinfo` tells semaphores apart.
+static IS_TOLD: LazyLock<bool> = LazyLock::new(|| {
+    let semaphore = EventFd::from_value_and_flags(0, EfdFlags::EFD_SEMAPHORE | EfdFlags::EFD_CLOEXEC);
+    let info = semaphore.ok().and_then(|semaphore| own_info(semaphore.as_fd()));
+    info.is_some_and(|info| info.number("eventfd-semaphore", 10) == Some(1))
+});
+
+fn own_info(file: BorrowedFd<'_>) -> Option<FdInfo> {
+    FdInfo::parse(&proc::read(std::process::id() as i32, &format!("fdinfo/{}", file.as_raw_fd())).ok()?)
+}
 
 /// Completes the record of a frozen process' files.
 pub fn complete(pid: i32, files: &mut FilesImage) {
-    if !is_told() {
-        try_all(pid, files);
+    if *IS_TOLD {
+        return;
     }
-}
-
-/// Whether this kernel's `fdinfo` tells semaphores apart.
-fn is_told() -> bool {
-    static KNOWN: OnceLock<bool> = OnceLock::new();
-    *KNOWN.get_or_init(|| {
-        let semaphore =
-            EventFd::from_value_and_flags(0, EfdFlags::EFD_SEMAPHORE | EfdFlags::EFD_CLOEXEC).ok();
-        let info = semaphore.and_then(|semaphore| {
-            let name = format!("fdinfo/{}", semaphore.as_fd().as_raw_fd());
-            FdInfo::parse(&proc::read(std::process::id() as i32, &name).ok()?)
-        });
-        info.is_some_and(|info| info.number("eventfd-semaphore", 10) == Some(1))
-    })
-}
-
-fn try_all(pid: i32, files: &mut FilesImage) {
     let Ok(pidfd) = pidfd_open(pid) else { return };
     for (fd, file) in files.first_fds().into_iter().zip(&mut files.files) {
         let (Some(fd), FileKind::EventFd { count, semaphore }) = (fd, &mut file.kind) else { continue };
@@ -82,9 +76,7 @@ mod tests {
                 let kind = if semaphore { EfdFlags::EFD_SEMAPHORE } else { EfdFlags::empty() };
                 let made = EventFd::from_value_and_flags(count, kind | EfdFlags::EFD_NONBLOCK).expect("made");
                 assert_eq!(is_semaphore(made.as_fd(), count.into()), Ok(semaphore), "{count}");
-                let name = format!("fdinfo/{}", made.as_fd().as_raw_fd());
-                let info = proc::read(std::process::id() as i32, &name).expect("fdinfo");
-                let info = FdInfo::parse(&info).expect("an fdinfo");
+                let info = own_info(made.as_fd()).expect("an fdinfo");
                 assert_eq!(info.number("eventfd-count", 16), Some(count.into()));
             }
         }

@@ -1,16 +1,16 @@
 //! Questions that only the process itself can ask the kernel. They go in one batch of injected calls: the leader asks
 //! for the process, and each thread for itself.
 
-use super::memory::{aio, pkeys};
+use super::memory::pkeys;
 use super::waits::Waits;
 use super::{DumpError, KernelThreads, membarrier, next, process_settings};
 use crate::bytes::u64_at;
-use crate::image::process_settings::{PolicyImage, ProcessTraits, ThreadTraits};
-use crate::image::{Backing, ContextImage, CpuTimesImage, MAX_VDSO, Vma};
+use crate::image::process_settings::{ProcessTraits, ThreadTraits};
+use crate::image::{Backing, MAX_VDSO, Vma};
 use crate::inspect::timers::readable;
 use crate::patches::forget_additions;
 use crate::tracee::restart::{self, Timeout, original_call};
-use crate::tracee::{Call, Jobs, Reply, ThreadState, Tracee, cpu_clocks, must_each_of};
+use crate::tracee::{Call, Jobs, Reply, ThreadState, Tracee, must_each_of};
 use linux::bpf::threads::{Settings, Shares, Thread};
 use linux::proc::status::Status;
 use linux::ptrace::Regs;
@@ -33,7 +33,7 @@ const TIMES_ASKED: usize = 3;
 
 /// A process that has answered its questions.
 pub struct Inside<'a> {
-    tracee: &'a mut Tracee,
+    pub tracee: &'a mut Tracee,
     /// The leader's answers for the whole process.
     pub process: ProcessAnswers,
     /// The answers for each thread.
@@ -215,11 +215,6 @@ impl<'a> Inside<'a> {
         Inside { tracee, process, threads, policies }
     }
 
-    /// Its PID, if its leader has ended before the other threads.
-    pub fn lost_leader(&self) -> Option<i32> {
-        self.tracee.has_lost_its_leader().then(|| self.tracee.process())
-    }
-
     /// The signal that has stopped the process, unless a SIGCONT has come since. A SIGSTOP that has come during injection is
     /// added to the pending signals.
     pub fn settle_stop(&mut self, pending: &mut Vec<Vec<u8>>) -> Option<u8> {
@@ -239,10 +234,6 @@ impl<'a> Inside<'a> {
         self.tracee.pid()
     }
 
-    pub fn handling_above_vdso(&self, mapped: &[Vma]) -> Option<i32> {
-        self.tracee.handling_above_vdso(mapped)
-    }
-
     pub fn thread_count(&self) -> usize {
         self.tracee.thread_count()
     }
@@ -255,11 +246,11 @@ impl<'a> Inside<'a> {
         status: &Status,
         of_system: ProcessTraits,
     ) -> Result<ProcessTraits, DumpError> {
-        let leaders: PolicyImage = self.threads[0].traits.policy.clone();
+        let leaders = &self.threads[0].traits.policy;
         let mut found = self.process.traits.clone();
         found.thp_disable = self.process.thp_disable.max(0) as u32;
         found.has_keyring = self.threads.iter().any(|thread| thread.has_keyring);
-        found.policies = process_settings::policies(self.tracee, vmas, &self.policies, &leaders)?;
+        found.policies = process_settings::policies(self.tracee, vmas, &self.policies, leaders)?;
         found.lock_future = process_settings::lock_future(self.tracee, vmas, status)?;
         let ProcessTraits { cgroups, login_uid, session_nice, .. } = of_system;
         Ok(ProcessTraits { cgroups, login_uid, session_nice, ..found })
@@ -267,11 +258,6 @@ impl<'a> Inside<'a> {
 
     pub fn original(&self, i: usize) -> &ThreadState {
         self.tracee.original(i)
-    }
-
-    /// Reads its asynchronous I/O contexts.
-    pub fn contexts(&mut self, vmas: &[Vma]) -> Result<Vec<ContextImage>, DumpError> {
-        aio::read(self.tracee, vmas)
     }
 
     /// Contents of the vDSO among its mappings; empty if there is none.
@@ -285,11 +271,6 @@ impl<'a> Inside<'a> {
         }
         forget_additions(&mut bytes);
         bytes
-    }
-
-    /// CPU time, as the process has seen it.
-    pub fn cpu_times(&self, auxv: &[u8]) -> CpuTimesImage {
-        cpu_clocks::seen(self.tracee, auxv)
     }
 
     /// Asks for the interval timers once more, if one is set: it may have gone off while other processes of the
@@ -481,22 +462,17 @@ impl ProcessAnswers {
         let brk = next(replies).value as u64;
         let action = |reply: Reply| std::array::from_fn(|n| u64_at(reply.answer(0), n * 8));
         let actions = (0..SIGNALS).map(|_| action(next(replies))).collect();
-        let mut limits = Vec::with_capacity(LIMITS as usize);
-        for resource in 0..LIMITS {
+        let limit = |resource| {
             let reply = next(replies);
-            if reply.value == 0 {
-                limits.push((resource, u64_at(reply.answer(0), 0), u64_at(reply.answer(0), 8)));
-            }
-        }
+            (reply.value == 0).then(|| (resource, u64_at(reply.answer(0), 0), u64_at(reply.answer(0), 8)))
+        };
+        let limits = (0..LIMITS).filter_map(limit).collect();
         let itimers = itimers(replies);
         let mut clock = || one_time(next(replies).answer(0));
         let clocks = (clock(), clock());
         let [own, children] = [(); 2].map(|()| two_times(next(replies).answer(0), 1_000_000));
         let uname = next(replies);
-        let field = |n: usize| {
-            let field = &uname.answer(0)[n * 65..(n + 1) * 65];
-            field.split(|&byte| byte == 0).next().unwrap_or_default().to_vec()
-        };
+        let field = |n: usize| up_to_nul(&uname.answer(0)[n * 65..(n + 1) * 65]);
         ProcessAnswers {
             brk,
             actions,
@@ -525,7 +501,7 @@ impl ThreadAnswers {
             tid: thread.inner_tid,
             clear_child_tid: thread.clear_child_tid,
             altstack: (stack, flags & SS_AUTODISARM | disabled, size),
-            comm: thread.comm.split(|&byte| byte == 0).next().unwrap_or_default().to_vec(),
+            comm: up_to_nul(&thread.comm),
             timer_slack_ns: thread.timer_slack_ns,
             pdeathsig: thread.pdeathsig,
             seccomp_mode: thread.seccomp_mode,
@@ -543,7 +519,7 @@ impl ThreadAnswers {
             tid,
             clear_child_tid,
             altstack: (u64_at(stack, 0), u64_at(stack, 8) as u32, u64_at(stack, 16)),
-            comm: comm.answer(0).split(|&byte| byte == 0).next().unwrap_or_default().to_vec(),
+            comm: up_to_nul(comm.answer(0)),
             timer_slack_ns: next(replies).value as u64,
             pdeathsig: u64_at(next(replies).answer(0), 0) as u32,
             seccomp_mode: next(replies).value as u8,
@@ -554,6 +530,10 @@ impl ThreadAnswers {
         (answers.traits, answers.has_keyring) = process_settings::thread(replies);
         answers
     }
+}
+
+fn up_to_nul(bytes: &[u8]) -> Vec<u8> {
+    bytes.split(|&byte| byte == 0).next().unwrap_or_default().to_vec()
 }
 
 /// Interval and value of `struct itimerval` or `itimerspec`, in the unit of their second part. `second`: so many of

@@ -10,9 +10,10 @@ use nix::fcntl::readlinkat;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsStr;
 use std::fs;
+use std::io::Read;
 use std::os::fd::AsFd;
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
-use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
+use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::time::{Duration, SystemTime};
 
@@ -195,10 +196,8 @@ fn spare(path: &[u8]) -> Option<SpareFile> {
     let name = Path::new(OsStr::from_bytes(path));
     let found = fs::metadata(name).ok().filter(|found| found.is_file() && found.len() <= SPARE)?;
     let above = fs::metadata(name.parent()?).ok()?;
-    let open = |flags| fs::File::options().read(true).custom_flags(flags | libc::O_NONBLOCK).open(name);
     let mut contents = Vec::new();
-    let file = open(libc::O_NOATIME).or_else(|_| open(0)).ok()?;
-    std::io::Read::read_to_end(&mut std::io::Read::take(file, SPARE), &mut contents).ok()?;
+    marks::open_quietly(path).ok()?.take(SPARE).read_to_end(&mut contents).ok()?;
     Some(SpareFile {
         path: path.to_vec(),
         mode: found.mode() & 0o7777,

@@ -19,7 +19,7 @@ pub mod tree;
 mod waits;
 
 pub use memory::objects;
-pub use memory::pages::{Run, for_each_run, for_each_run_of_child};
+pub use memory::pages::{Run, for_each_run};
 pub(crate) use memory::{parents, pkeys};
 pub use waits::Waits;
 
@@ -33,7 +33,7 @@ use crate::image::{
 };
 use crate::inspect::family::Family;
 use crate::inspect::{self, parallel};
-use crate::tracee::{Reply, Tracee, TraceeError, install_stubs};
+use crate::tracee::{Reply, Tracee, TraceeError, cpu_clocks, install_stubs};
 use inside::{Asked, Inside};
 use linux::bpf::threads::{self, Thread};
 use linux::kcmp::{self, Shared};
@@ -92,6 +92,11 @@ pub enum DumpError {
 }
 
 impl DumpError {
+    /// Makes the errors of reading `what` of a process, for `map_err`.
+    fn reading<E: Into<io::Error>>(what: &'static str, pid: i32) -> impl Fn(E) -> DumpError + Copy {
+        move |source| DumpError::Proc { what, pid, source: source.into() }
+    }
+
     /// Whether only a permission was missing, which the superuser has.
     pub fn is_forbidden(&self) -> bool {
         matches!(self, DumpError::Proc { source, .. } if source.kind() == io::ErrorKind::PermissionDenied)
@@ -143,13 +148,14 @@ fn read_state_of(
     let pid = inside.pid();
     eventfds::complete(pid, &mut files);
     let status = status(pid)?;
-    let stat = Stat::read(pid).map_err(|source| DumpError::Proc { what: "stat", pid, source })?;
-    let (lost, above_vdso) = (inside.lost_leader(), inside.handling_above_vdso(&vmas));
+    let stat = Stat::read(pid).map_err(DumpError::reading("stat", pid))?;
+    let lost = inside.tracee.has_lost_its_leader().then(|| inside.tracee.process());
+    let above_vdso = inside.tracee.handling_above_vdso(&vmas);
     let misc = read_misc(&inside, &told)?;
     let of_system = told.traits.clone();
-    let contexts = inside.contexts(&vmas)?;
+    let contexts = memory::aio::read(inside.tracee, &vmas)?;
     let mm = MmImage { contexts, guards, ..read_mm(&inside, &stat, vmas, told)? };
-    let (cpu_times, usage_us) = (inside.cpu_times(&mm.auxv), inside.process.usage_us);
+    let (cpu_times, usage_us) = (cpu_clocks::seen(inside.tracee, &mm.auxv), inside.process.usage_us);
     let mut timers = timers::read(&mut inside)?;
     let next_timer_id = timers::next_id(&mut inside)?;
     // Signals are read after the timers, so that the signal of a timer that goes off meanwhile is not lost.
@@ -206,7 +212,7 @@ fn read_state_of(
 /// Adds a leader that has ended before the other threads. The kernel has kept only its TID, name and status.
 fn add_lost_leader(pid: i32, image: &mut ProcessImage) -> Result<(), DumpError> {
     let strange = || DumpError::Strange { what: "stat of its leader", pid };
-    let stat = Stat::read(pid).map_err(|source| DumpError::Proc { what: "stat", pid, source })?;
+    let stat = Stat::read(pid).map_err(DumpError::reading("stat", pid))?;
     let number = |n| stat.number(n).map(|number| number as i32).ok_or_else(strange);
     let first = image.threads.first().ok_or_else(strange)?;
     image.pid = status(pid)?.inner_id().unwrap_or(pid);
@@ -264,26 +270,20 @@ struct ProcFiles {
 
 impl ProcFiles {
     fn read(pid: i32) -> Result<ProcFiles, DumpError> {
-        let at = |what| move |source| DumpError::Proc { what, pid, source };
-        let text = |name| {
-            let bytes = proc::read(pid, name).unwrap_or_default();
-            String::from_utf8_lossy(&bytes).trim().to_string()
-        };
-        let mut exe = proc::link(pid, "exe").map_err(at("exe"))?;
+        let mut exe = proc::link(pid, "exe").map_err(DumpError::reading("exe", pid))?;
         if let Some(path) = exe.strip_suffix(b" (deleted)")
             && !leads_there(pid, "exe", &exe)
         {
             exe = path.to_vec();
         }
-        let mut of_system = ProcessTraits::default();
-        process_settings::from_outside(pid, &mut of_system);
+        let traits = process_settings::from_outside(pid);
         Ok(ProcFiles {
-            auxv: proc::read(pid, "auxv").map_err(at("auxv"))?,
+            auxv: proc::read(pid, "auxv").map_err(DumpError::reading("auxv", pid))?,
             exe,
-            coredump_filter: u32::from_str_radix(&text("coredump_filter"), 16).unwrap_or(0x33),
-            personality: u32::from_str_radix(&text("personality"), 16).unwrap_or(0),
-            oom_score_adj: text("oom_score_adj").parse().unwrap_or(0),
-            traits: of_system,
+            coredump_filter: u32::from_str_radix(&text(pid, "coredump_filter"), 16).unwrap_or(0x33),
+            personality: u32::from_str_radix(&text(pid, "personality"), 16).unwrap_or(0),
+            oom_score_adj: text(pid, "oom_score_adj").parse().unwrap_or(0),
+            traits,
         })
     }
 }
@@ -291,7 +291,7 @@ impl ProcFiles {
 /// Guard pages of a frozen process: starts and ends, in rising order. `known[0]` are mappings (starts and ends) whose
 /// guard pages have been found before, and `known[1]` are these guard pages.
 pub fn guards(pid: i32, vmas: &[Vma], known: &[Vec<(u64, u64)>; 2]) -> Result<Vec<(u64, u64)>, DumpError> {
-    let failed = |source| DumpError::Proc { what: "pagemap", pid, source };
+    let failed = DumpError::reading("pagemap", pid);
     let large = vmas.iter().map(|vma| (vma.start, vma.end)).filter(|(start, end)| end - start >= LARGE);
     let is_large = |&&(start, end): &&(u64, u64)| end - start >= LARGE;
     let [mappings, guards] = known;
@@ -353,11 +353,7 @@ fn read_outside(known: &ProcessFacts, family: &Family) -> Result<Outside, DumpEr
             if leader.zip(seen.get(&tid)).is_some_and(|(leader, thread)| thread.is_like(leader)) {
                 return Ok(None);
             }
-            let status = Status::of_thread(pid, tid).map_err(|source| DumpError::Proc {
-                what: "status",
-                pid: tid,
-                source,
-            })?;
+            let status = Status::of_thread(pid, tid).map_err(DumpError::reading("status", tid))?;
             read_creds(tid, &status, 0).map(Some)
         };
         let creds: Result<Vec<Option<CredsImage>>, DumpError> = tids.iter().map(of_thread).collect();
@@ -368,7 +364,7 @@ fn read_outside(known: &ProcessFacts, family: &Family) -> Result<Outside, DumpEr
             Some(maps) => inspect::mappings::read_knowing(pid, maps),
             None => inspect::mappings::read(pid),
         };
-        let mut vmas = vmas.map_err(|source| DumpError::Proc { what: "smaps", pid, source })?;
+        let mut vmas = vmas.map_err(DumpError::reading("smaps", pid))?;
         inspect::mappings::forget_tracking(pid, &mut vmas);
         if let Some((at, len)) = known.stub {
             // An earlier stub is none of the process' own mappings.
@@ -379,7 +375,7 @@ fn read_outside(known: &ProcessFacts, family: &Family) -> Result<Outside, DumpEr
     };
     let others = || {
         let files = inspect::files::read(pid, family);
-        let files = files.map_err(|source| DumpError::Proc { what: "fd", pid, source })?;
+        let files = files.map_err(DumpError::reading("fd", pid))?;
         Ok::<_, DumpError>((creds(), files, ProcFiles::read(pid)?))
     };
     // A single process does not share the CPUs with readers of its family.
@@ -395,8 +391,13 @@ fn read_outside(known: &ProcessFacts, family: &Family) -> Result<Outside, DumpEr
     Ok(Outside { vmas, guards, files, creds_of_threads: creds_of_threads?, plans, told, seen })
 }
 
+/// A small file of `/proc/PID` without its line's end; empty if it cannot be read.
+fn text(pid: i32, name: &str) -> String {
+    String::from_utf8_lossy(&proc::read(pid, name).unwrap_or_default()).trim().to_string()
+}
+
 fn status(pid: i32) -> Result<Status, DumpError> {
-    Status::read(pid).map_err(|source| DumpError::Proc { what: "status", pid, source })
+    Status::read(pid).map_err(DumpError::reading("status", pid))
 }
 
 fn read_mm(inside: &Inside<'_>, stat: &Stat, vmas: Vec<Vma>, told: ProcFiles) -> Result<MmImage, DumpError> {
@@ -438,8 +439,7 @@ fn leads_there(pid: i32, link: &str, path: &[u8]) -> bool {
 }
 
 fn read_fs(pid: i32, status: &Status) -> Result<FsImage, DumpError> {
-    let at = |what| move |source| DumpError::Proc { what, pid, source };
-    let mut cwd = proc::link(pid, "cwd").map_err(at("cwd"))?;
+    let mut cwd = proc::link(pid, "cwd").map_err(DumpError::reading("cwd", pid))?;
     let mut cwd_deleted = false;
     if let Some(path) = cwd.strip_suffix(b" (deleted)")
         // The name itself may end in ` (deleted)`.
@@ -452,7 +452,7 @@ fn read_fs(pid: i32, status: &Status) -> Result<FsImage, DumpError> {
     Ok(FsImage {
         cwd,
         cwd_deleted,
-        root: proc::link(pid, "root").map_err(at("root"))?,
+        root: proc::link(pid, "root").map_err(DumpError::reading("root", pid))?,
         umask: umask.ok_or(DumpError::Strange { what: "status (Umask)", pid })?,
     })
 }
@@ -497,11 +497,7 @@ fn read_creds(pid: i32, status: &Status, securebits: u32) -> Result<CredsImage, 
 
 fn read_misc(inside: &Inside<'_>, told: &ProcFiles) -> Result<MiscImage, DumpError> {
     let pid = inside.pid();
-    let uname = nix::sys::utsname::uname().map_err(|errno| DumpError::Proc {
-        what: "uname",
-        pid,
-        source: errno.into(),
-    })?;
+    let uname = nix::sys::utsname::uname().map_err(DumpError::reading("uname", pid))?;
     Ok(MiscImage {
         personality: told.personality,
         dumpable: inside.process.dumpable,
@@ -522,22 +518,17 @@ fn read_threads(
     plans: Vec<Plan>,
     waits: &mut Waits,
 ) -> Result<Vec<ThreadImage>, DumpError> {
-    let mut plans = plans.into_iter();
-    let mut next = |inside: &mut Inside<'_>, i: usize| {
-        // There is one plan for each thread.
-        read_thread(inside, i, plans.next().unwrap_or_default(), waits)
-    };
-    let mut threads = vec![next(inside, 0)?];
-    for (i, own) in (1..inside.thread_count()).zip(of_others) {
+    let mut threads = Vec::new();
+    let of_all = std::iter::once(None).chain(of_others);
+    for ((i, plan), own) in (0..inside.thread_count()).zip(plans).zip(of_all) {
         let securebits = inside.threads[i].securebits;
         let creds = own.map(|own| CredsImage { securebits, ..own }).filter(|own| own != leaders);
-        threads.push(ThreadImage { creds, ..next(inside, i)? });
+        threads.push(ThreadImage { creds, ..read_thread(inside, i, plan, waits)? });
     }
     Ok(threads)
 }
 
 /// Scheduling of a thread, and its list of robust futexes. Any thread may ask these of any other one.
-#[derive(Default)]
 struct Plan {
     robust_list: (u64, u64),
     sched: Vec<u8>,

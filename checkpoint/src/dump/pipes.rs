@@ -3,17 +3,16 @@
 use super::DumpError;
 use crate::image::{FileKind, FilesImage, OpenFile, PipeImage};
 use crate::inspect::pipes::identity;
-use linux::fd::{pidfd_getfd, pidfd_open};
+use linux::fd::{events_now, pidfd_getfd, pidfd_open};
 use linux::pipe;
 use nix::errno::Errno;
 use nix::fcntl::OFlag;
-use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use std::os::fd::{AsFd, OwnedFd};
 
 /// Reads the contents of the internal pipe `id`, of which the process has an end. If any process of its family can
 /// read from the pipe, this one must be able to.
 pub(super) fn read_pipe(pid: i32, files: &FilesImage, id: (u64, u64)) -> Result<PipeImage, DumpError> {
-    let failed = |errno: Errno| DumpError::Proc { what: "a pipe", pid, source: errno.into() };
+    let failed = DumpError::reading("a pipe", pid);
     let of_pipe = |file: &OpenFile| identity(file) == id && matches!(file.kind, FileKind::Pipe { .. });
     let reads = |file: &OpenFile| file.flags as i32 & libc::O_ACCMODE != libc::O_WRONLY;
     let number = |wanted: &dyn Fn(&OpenFile) -> bool| {
@@ -44,10 +43,8 @@ pub fn read_at(end: &OwnedFd, id: (u64, u64)) -> Result<PipeImage, Errno> {
 
 /// Whether nobody can write to a pipe any more.
 pub fn has_lost_its_writer(end: &OwnedFd) -> bool {
-    let mut asked = [PollFd::new(end.as_fd(), PollFlags::empty())];
     // The kernel reports a hang-up without being asked for it.
-    let polled = poll(&mut asked, PollTimeout::ZERO);
-    polled.is_ok() && asked[0].revents().unwrap_or(PollFlags::empty()).contains(PollFlags::POLLHUP)
+    events_now(end.as_fd(), 0).is_ok_and(|told| told & libc::POLLHUP as u16 != 0)
 }
 
 /// Bytes, and the pieces in which they were written, if one of these is a packet.

@@ -1,7 +1,7 @@
 //! Reads settings of processes and threads, most of which only the process itself can ask for
 //! ([`crate::image::process_settings`]).
 
-use super::{DumpError, next};
+use super::{DumpError, next, text};
 use crate::bytes::u64_at;
 use crate::image::process_settings::{
     MAX_NODE, MAX_POLICIES, NODE_WORDS, PolicyImage, ProcessTraits, ThreadTraits,
@@ -97,9 +97,7 @@ pub fn thread(replies: &mut impl Iterator<Item = Reply>) -> (ThreadTraits, bool)
 }
 
 fn policy_of(mode: &[u8], nodes: &[u8]) -> PolicyImage {
-    let mut words = [0; NODE_WORDS];
-    words.iter_mut().zip(nodes.chunks_exact(8)).for_each(|(to, from)| *to = u64_at(from, 0));
-    PolicyImage { mode: u64_at(mode, 0) as u32, nodes: words }
+    PolicyImage { mode: u64_at(mode, 0) as u32, nodes: std::array::from_fn(|n| u64_at(nodes, n * 8)) }
 }
 
 /// Mappings that can have a memory policy.
@@ -109,14 +107,10 @@ fn with_policies(vmas: &[Vma]) -> impl Iterator<Item = &Vma> {
         .filter(|vma| !vma.flags.intersects(VmaFlags::IO | VmaFlags::PFNMAP))
 }
 
-fn policy_at(vma: &Vma) -> [u64; 6] {
-    [0, 0, 0, vma.start, MPOL_F_ADDR, 0]
-}
-
 /// Calls whose replies [`policies`] takes, in that order.
 pub fn policy_questions(vmas: &[Vma]) -> Vec<Call> {
-    let mode = |vma| Call::may("get_mempolicy", libc::SYS_get_mempolicy, policy_at(vma)).output(0, 8);
-    with_policies(vmas).map(mode).collect()
+    let mode = |args| Call::may("get_mempolicy", libc::SYS_get_mempolicy, args).output(0, 8);
+    with_policies(vmas).map(|vma| mode([0, 0, 0, vma.start, MPOL_F_ADDR, 0])).collect()
 }
 
 /// Memory policies of mappings, where they differ from the leader's own policy.
@@ -136,8 +130,7 @@ pub fn policies(
         return Ok(Vec::new());
     }
     let whole = |vma: &&Vma| {
-        let [_, _, _, addr, flags, _] = policy_at(vma);
-        let args = [0, 0, MAX_NODE, addr, flags, 0];
+        let args = [0, 0, MAX_NODE, vma.start, MPOL_F_ADDR, 0];
         Call::may("get_mempolicy", libc::SYS_get_mempolicy, args).output(0, 8).output(1, NODE_WORDS * 8)
     };
     let replies = tracee.must_all(0, &others.iter().map(whole).collect::<Vec<Call>>())?;
@@ -156,7 +149,7 @@ pub fn lock_future(tracee: &Tracee, vmas: &[Vma], status: &Status) -> Result<u32
         // Usually, the long text of `smaps` need not be read again.
         return Ok(0);
     }
-    let smaps = proc::read(pid, "smaps").map_err(|source| DumpError::Proc { what: "smaps", pid, source })?;
+    let smaps = proc::read(pid, "smaps").map_err(DumpError::reading("smaps", pid))?;
     let of_stub = maps::parse(&smaps).into_iter().find(|vma| vma.start <= stub && stub < vma.end);
     let flags = of_stub.map_or(VmaFlags::empty(), |vma| vma.flags);
     Ok(match (flags.contains(VmaFlags::LOCKED), flags.contains(VmaFlags::LOCKONFAULT)) {
@@ -167,11 +160,10 @@ pub fn lock_future(tracee: &Tracee, vmas: &[Vma], status: &Status) -> Result<u32
 }
 
 /// Reads the settings that `/proc` shows.
-pub fn from_outside(pid: i32, traits: &mut ProcessTraits) {
-    let text = |name| String::from_utf8_lossy(&proc::read(pid, name).unwrap_or_default()).trim().to_string();
-    traits.cgroups = proc::read(pid, "cgroup").unwrap_or_default();
-    traits.login_uid = text("loginuid").parse().unwrap_or(u32::MAX);
+pub fn from_outside(pid: i32) -> ProcessTraits {
+    let cgroups = proc::read(pid, "cgroup").unwrap_or_default();
+    let login_uid = text(pid, "loginuid").parse().unwrap_or(u32::MAX);
     // "/autogroup-N nice M".
-    traits.session_nice =
-        text("autogroup").rsplit(' ').next().and_then(|nice| nice.parse().ok()).unwrap_or(0);
+    let nice = text(pid, "autogroup").rsplit(' ').next().and_then(|nice| nice.parse().ok());
+    ProcessTraits { cgroups, login_uid, session_nice: nice.unwrap_or(0), ..ProcessTraits::default() }
 }

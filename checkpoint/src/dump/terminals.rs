@@ -9,12 +9,11 @@ use super::sockets::Unreadable;
 use crate::image::terminals::TerminalImage;
 use crate::image::{FileKind, FilesImage, ProcessImage};
 use crate::inspect::terminals::{controls, mark, masters};
-use linux::fd::copy_of;
+use linux::fd::{copy_of, events_now};
 use linux::pty::{self, Switch, TERMIOS};
 use linux::pty_queues::{by_lines, put, raw};
 use linux::socket;
 use nix::errno::Errno;
-use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::os::unix::fs::MetadataExt;
 
@@ -28,15 +27,13 @@ pub fn read(pids: &[i32], images: &mut [ProcessImage]) -> Result<(), DumpError> 
     let masters = masters(&tables);
     for (image, &pid) in images.iter_mut().zip(pids) {
         for place in mark(pid, &mut image.files, &masters) {
-            let modes = modes_of(pid, &image.files, place);
-            let modes =
-                modes.map_err(|errno| DumpError::Proc { what: "a terminal", pid, source: errno.into() })?;
+            let modes = modes_of(pid, &image.files, place).map_err(DumpError::reading("a terminal", pid))?;
             image.supplement.connections.devices.push((place, modes.to_vec()));
         }
     }
     let mut found = Vec::with_capacity(masters.len());
     for (&index, &(pid, fd)) in &masters {
-        let failed = |errno: Errno| DumpError::Proc { what: "a terminal", pid, source: errno.into() };
+        let failed = DumpError::reading("a terminal", pid);
         let master = copy_of(pid, fd).map_err(failed)?;
         let slave = slave_of(index, pids, images).map_err(failed)?;
         match read_one(index, master.as_fd(), slave) {
@@ -86,9 +83,7 @@ fn slave_of(index: u32, pids: &[i32], images: &[ProcessImage]) -> Result<Option<
 }
 
 fn read_one(index: u32, master: BorrowedFd<'_>, slave: Option<OwnedFd>) -> Result<TerminalImage, Unreadable> {
-    let mut asked = [PollFd::new(master, PollFlags::empty())];
-    poll(&mut asked, PollTimeout::ZERO)?;
-    let hung_up = asked[0].revents().is_some_and(|told| told.contains(PollFlags::POLLHUP));
+    let hung_up = events_now(master, 0)? & libc::POLLHUP as u16 != 0;
     let termios = pty::termios(master)?;
     let packet = pty::is_on(master, Switch::Packet)?;
     let locked = pty::is_on(master, Switch::Lock)?;
@@ -165,15 +160,23 @@ fn drain(side: BorrowedFd<'_>, out: &mut Vec<u8>) -> Result<(), Errno> {
 mod tests {
     use super::*;
 
-    fn lines(canonical: bool, echo: bool) -> (nix::pty::OpenptyResult, [u8; TERMIOS]) {
+    fn echoing(canonical: bool) -> (nix::pty::OpenptyResult, [u8; TERMIOS]) {
         let pair = nix::pty::openpty(None, None).expect("a pty");
         let mut modes = nix::sys::termios::tcgetattr(&pair.slave).expect("modes");
         use nix::sys::termios::LocalFlags;
         modes.local_flags.set(LocalFlags::ICANON, canonical);
-        modes.local_flags.set(LocalFlags::ECHO, echo);
+        modes.local_flags.insert(LocalFlags::ECHO);
         nix::sys::termios::tcsetattr(&pair.slave, nix::sys::termios::SetArg::TCSANOW, &modes).expect("set");
         let termios = pty::termios(pair.slave.as_fd()).expect("told");
         (pair, termios)
+    }
+
+    fn await_bytes(side: &OwnedFd, count: usize) {
+        let begun = std::time::Instant::now();
+        while socket::queued(side.as_fd(), false).expect("told") < count {
+            assert!(begun.elapsed().as_secs() < 60, "{count} bytes do not come");
+            std::thread::yield_now();
+        }
     }
 
     fn read_now(file: &OwnedFd) -> String {
@@ -187,10 +190,11 @@ mod tests {
     #[test]
     fn what_waits_is_seen_and_stays() {
         for canonical in [true, false] {
-            let (pair, termios) = lines(canonical, true);
+            let (pair, termios) = echoing(canonical);
             nix::unistd::write(&pair.master, b"one\rtwo\x04three\rpart").expect("writes");
             nix::unistd::write(&pair.slave, b"out\n").expect("writes");
-            std::thread::sleep(std::time::Duration::from_millis(50));
+            // The output and the whole echo, in which a raw terminal shows `^D`.
+            await_bytes(&pair.master, if canonical { 24 } else { 26 });
             let copy = || pair.slave.try_clone().expect("copies");
             let first = read_one(0, pair.master.as_fd(), Some(copy())).expect("read");
             let second = read_one(0, pair.master.as_fd(), Some(copy())).expect("read");
@@ -202,7 +206,7 @@ mod tests {
                     let got: Vec<String> = (0..4).map(|_| read_now(&pair.slave)).collect();
                     assert_eq!(got, ["one\n", "two", "three\n", ""]);
                     nix::unistd::write(&pair.master, b"ial\r").expect("writes");
-                    std::thread::sleep(std::time::Duration::from_millis(50));
+                    await_bytes(&pair.slave, 1);
                     assert_eq!(read_now(&pair.slave), "partial\n");
                 }
                 false => assert_eq!(read_now(&pair.slave), "one\ntwo\x04three\npart"),

@@ -21,11 +21,8 @@ pub fn read(inside: &mut Inside<'_>) -> Result<TimersImage, DumpError> {
     let mut image = TimersImage { itimers: inside.process.itimers, ..TimersImage::default() };
     let pid = inside.pid();
     // Only this file lists the timers. It needs CONFIG_CHECKPOINT_RESTORE.
-    let text = proc::read(pid, "timers").map_err(|source| DumpError::Proc {
-        what: "timers (CONFIG_CHECKPOINT_RESTORE)",
-        pid,
-        source,
-    })?;
+    let text =
+        proc::read(pid, "timers").map_err(DumpError::reading("timers (CONFIG_CHECKPOINT_RESTORE)", pid))?;
     let text = String::from_utf8_lossy(&text);
     let timers = parse(&text);
     let asked: Vec<(i32, i32)> = timers.iter().map(|timer| (timer.id, timer.clock)).collect();

@@ -3,12 +3,13 @@
 //! A frozen process makes no more children, so going down from the root finds all descendants. A child that ends on
 //! the way stays a zombie, because its parent is already frozen.
 
+use super::memory::pages::for_each_run_with;
 use super::memory::{aio, write_back};
 use super::pipes::read_pipe;
 use super::sockets::backlog::{Backlog, Waiting};
 use super::sockets::moving::Passed;
 use super::sockets::{self, Connections, InFlight};
-use super::{DumpError, Run, Waits, for_each_run, for_each_run_of_child, read_states_of, reports, terminals};
+use super::{DumpError, Run, Waits, read_states_of, reports, terminals};
 use crate::image::inherited::outside;
 use crate::image::reports::ReportImage;
 use crate::image::shares::SharesImage;
@@ -286,7 +287,7 @@ impl FrozenTree {
         Ok(())
     }
 
-    /// Calls `each` for the memory of the process at `index` ([`for_each_run`]). Pages that it shares with its parent
+    /// Calls `each` for the memory of the process at `index` ([`super::for_each_run`]). Pages that it shares with its parent
     /// come as [`Run::Same`].
     pub fn for_each_run<E: From<DumpError>>(
         &self,
@@ -311,13 +312,9 @@ impl FrozenTree {
             // An earlier process has the same memory, and gives it.
             return is_whole();
         }
-        match self.members.iter().position(|parent| parent.tracee.process() == member.ppid) {
-            Some(parent) => {
-                let parent = (self.members[parent].tracee.pid(), &images[parent].mm);
-                for_each_run_of_child(&member.tracee, mm, parent, each)?
-            }
-            None => for_each_run(&member.tracee, mm, each)?,
-        }
+        let parent = self.members.iter().position(|parent| parent.tracee.process() == member.ppid);
+        let parent = parent.map(|at| (self.members[at].tracee.pid(), &images[at].mm));
+        for_each_run_with(&member.tracee, mm, parent, each)?;
         is_whole()
     }
 
@@ -456,11 +453,7 @@ fn share_files(pids: &[i32], images: &mut [ProcessImage], flight: &mut InFlight)
     let mut tables = tables(pids, images, flight);
     let mut alike: BTreeMap<(u64, u64, u64, u32), Descriptions<Holders>> = BTreeMap::new();
     for (who, &(pid, ref files)) in tables.iter().enumerate() {
-        let mut first: Vec<Option<i32>> = vec![None; files.files.len()];
-        for fd in files.fds.iter().rev() {
-            first[fd.file as usize] = Some(fd.fd);
-        }
-        for (index, (file, fd)) in files.files.iter().zip(first).enumerate() {
+        for (index, (file, fd)) in files.files.iter().zip(files.first_fds()).enumerate() {
             let Some(fd) = fd else { continue };
             let known = alike.entry((file.stat.0, file.stat.1, file.pos, file.flags)).or_default();
             known.of((pid, fd), Vec::new).push((who, index));
@@ -501,10 +494,8 @@ fn read_pipes(pids: &[i32], images: &mut [ProcessImage], flight: &mut InFlight) 
 
 /// Reasons why an image that was just read cannot be used after all.
 pub fn blockers(images: &[ProcessImage]) -> Vec<Blocker> {
-    let mut blockers = Vec::new();
-    for image in images {
-        blockers.extend(inspect::image_blockers(image, Rules::Standalone));
-    }
+    let mut blockers: Vec<Blocker> =
+        images.iter().flat_map(|image| inspect::image_blockers(image, Rules::Standalone)).collect();
     if let Some(what) = images.first().and_then(|root| sockets::refuse_in_flight(&root.files.in_flight)) {
         let what = format!("a descriptor in flight in a socket: {what}");
         blockers.push(Blocker { kind: "fd", what });

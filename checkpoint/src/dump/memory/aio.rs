@@ -2,7 +2,7 @@
 
 use crate::dump::DumpError;
 use crate::image::{Backing, ContextImage, MmImage, ProcessImage, Vma};
-use crate::inspect::Blocker;
+use crate::inspect::{Blocker, mapped_files};
 use crate::tracee::aio::Ring;
 use crate::tracee::{Call, Tracee, TraceeError};
 
@@ -36,8 +36,7 @@ pub fn blockers(images: &[ProcessImage], blockers: &mut Vec<Blocker>) {
         let parent = images.iter().find(|parent| parent.pid == image.ppid);
         for vma in &image.mm.vmas {
             let Some(why) = why_not(vma, &image.mm, parent.map(|parent| &parent.mm)) else { continue };
-            let what = format!("mapping {:x}-{:x} of /[aio]: {why}", vma.start, vma.end);
-            blockers.push(Blocker { kind: "mapping", what });
+            blockers.push(mapped_files::blocker(vma, b"/[aio]", &why));
         }
     }
 }

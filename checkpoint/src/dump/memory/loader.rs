@@ -20,6 +20,7 @@ const ALONE: usize = 4;
 const AHEAD: usize = 2;
 
 /// A buffer, and the memory ranges that are to fill it.
+#[derive(Default)]
 struct Load {
     buffer: Vec<u8>,
     /// Address and length of each range, in the order of the buffer.
@@ -28,10 +29,6 @@ struct Load {
 }
 
 impl Load {
-    fn new() -> Load {
-        Load { buffer: Vec::new(), ranges: Vec::new(), filled: 0 }
-    }
-
     fn read(&mut self, memory: &Memory) -> Result<(), DumpError> {
         let Load { buffer, ranges, filled } = self;
         // Most processes have few pages left to read in the freeze of a move, and to clear a whole buffer would take longer.
@@ -84,7 +81,7 @@ pub struct Loader<'scope, 'env> {
 impl<'scope, 'env> Loader<'scope, 'env> {
     /// Reads from `memory`; the scope ends the thread that it may start.
     pub fn new(scope: &'scope Scope<'scope, 'env>, memory: &'env Memory) -> Loader<'scope, 'env> {
-        Loader { scope, memory, current: Load::new(), free: Vec::new(), helper: None, loads: 0 }
+        Loader { scope, memory, current: Load::default(), free: Vec::new(), helper: None, loads: 0 }
     }
 
     /// Requests a range of whole pages. Calls `each` with contents that have arrived meanwhile.
@@ -135,7 +132,7 @@ impl<'scope, 'env> Loader<'scope, 'env> {
         if self.helper.as_ref().is_some_and(|helper| helper.under_way == AHEAD) {
             self.receive(each)?;
         }
-        let next = self.free.pop().unwrap_or_else(Load::new);
+        let next = self.free.pop().unwrap_or_default();
         let load = std::mem::replace(&mut self.current, next);
         let helper = self.helper.get_or_insert_with(|| start(self.scope, self.memory));
         helper.under_way += 1;

@@ -7,7 +7,7 @@ use crate::image::objects::{MAX_OBJECTS, ObjectImage, ObjectKey, ObjectKind};
 use crate::image::{Backing, FileKind, FilesImage, MappedFile, ProcessImage, Vma};
 use crate::inspect::file_names::named_lately;
 use crate::inspect::objects::{
-    is_object, is_temporary, segment_key, segment_of, segments, writes_to_deleted,
+    is_object, is_of_memory, is_temporary, segment_key, segment_of, segments, writes_to_deleted,
 };
 use crate::inspect::{Blocker, Rules, nameless};
 use crate::tracee::TraceeError;
@@ -213,11 +213,11 @@ pub fn unreachable(images: &[ProcessImage], objects: &[Object]) -> Vec<Blocker> 
 fn shared_by_several(images: &[ProcessImage]) -> BTreeSet<u64> {
     let mut users: BTreeMap<u64, usize> = BTreeMap::new();
     for image in images {
-        let ids: BTreeSet<u64> = image.mm.vmas.iter().filter_map(shared_id).collect();
+        let ids: BTreeSet<u64> = image.mm.vmas.iter().filter_map(Vma::anonymous_id).collect();
         ids.into_iter().for_each(|id| *users.entry(id).or_default() += 1);
     }
     let private = images.iter().flat_map(|image| &image.mm.vmas).filter(|vma| !vma.shared);
-    let private = private.filter_map(shared_id);
+    let private = private.filter_map(Vma::anonymous_id);
     users.into_iter().filter(|&(_, users)| users > 1).map(|(id, _)| id).chain(private).collect()
 }
 
@@ -249,13 +249,6 @@ fn temporary_files(images: &[ProcessImage]) -> BTreeMap<ObjectKey, u32> {
     temporary.map(|file| ((file.stat.0, file.stat.1), file.flags & libc::O_ACCMODE as u32)).collect()
 }
 
-fn shared_id(vma: &Vma) -> Option<u64> {
-    match vma.backing {
-        Backing::SharedAnon { id, .. } => Some(id),
-        _ => None,
-    }
-}
-
 /// The new backing of a mapping: an object, or a deleted file under another name that it has. `None`: the backing
 /// stays.
 fn of_mapping(
@@ -273,8 +266,7 @@ fn of_mapping(
         Backing::File(file) if file.deleted || which.programs && !vma.shared => (file.offset, file.may_write),
         _ => return Ok(None),
     };
-    let is_plain = |path: &[u8]| !path.starts_with(b"/memfd:") && !path.starts_with(b"/SYSV");
-    let plain = matches!(&vma.backing, Backing::File(file) if is_plain(&file.path));
+    let plain = matches!(&vma.backing, Backing::File(file) if !is_of_memory(&file.path));
     if plain && which.deleted.as_ref().is_some_and(BTreeSet::is_empty) {
         return Ok(None);
     }
@@ -421,7 +413,7 @@ fn failed(pid: i32, source: std::io::Error) -> DumpError {
 
 impl Object {
     fn new(pid: i32, key: ObjectKey, kind: ObjectKind, file: File) -> Result<Object, DumpError> {
-        let meta = fs::File::metadata(&file).map_err(|source| failed(pid, source))?;
+        let meta = file.metadata().map_err(|source| failed(pid, source))?;
         let (mut size, mut mode, mut owner) = (meta.len(), meta.mode() & 0o7777, (meta.uid(), meta.gid()));
         if let ObjectKind::SysV { .. } = kind
             && let Some(segment) = segments().into_iter().find(|segment| segment_key(segment.id) == key)

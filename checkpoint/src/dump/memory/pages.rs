@@ -44,30 +44,20 @@ pub fn for_each_run<E: From<DumpError>>(
     mm: &MmImage,
     each: impl FnMut(Run<'_>) -> Result<(), E>,
 ) -> Result<(), E> {
-    runs(tracee, mm, Frames::open(tracee.pid(), mm, None)?, each)
+    for_each_run_with(tracee, mm, None, each)
 }
 
-/// Like [`for_each_run`], for a child whose parent is frozen too. `parent` is the parent's PID and memory. Pages that
-/// both share come as [`Run::Same`].
-pub fn for_each_run_of_child<E: From<DumpError>>(
+/// Like [`for_each_run`]. `parent` is the PID and memory of a parent that is frozen too. Pages that both share come as
+/// [`Run::Same`].
+pub fn for_each_run_with<E: From<DumpError>>(
     tracee: &Tracee,
     mm: &MmImage,
-    parent: (i32, &MmImage),
-    each: impl FnMut(Run<'_>) -> Result<(), E>,
-) -> Result<(), E> {
-    let frames = Frames::open(tracee.pid(), mm, Some(parent))?;
-    runs(tracee, mm, frames, each)
-}
-
-fn runs<E: From<DumpError>>(
-    tracee: &Tracee,
-    mm: &MmImage,
-    mut frames: Frames,
+    parent: Option<(i32, &MmImage)>,
     mut each: impl FnMut(Run<'_>) -> Result<(), E>,
 ) -> Result<(), E> {
     let pid = tracee.pid();
-    let mut scanner =
-        Scanner::open(pid).map_err(|source| DumpError::Proc { what: "pagemap", pid, source })?;
+    let mut frames = Frames::open(pid, mm, parent)?;
+    let mut scanner = Scanner::open(pid).map_err(DumpError::reading("pagemap", pid))?;
     let memory = tracee.memory().map_err(DumpError::from)?;
     std::thread::scope(|scope| {
         let mut loader = Loader::new(scope, &memory);
@@ -121,11 +111,7 @@ fn regions(
         }
         Backing::SharedAnon { id, offset } => {
             let fresh = given.take(*id, *offset, vma.end - vma.start);
-            data_ranges(pid, vma, *offset, &fresh).map_err(|source| DumpError::Proc {
-                what: "map_files",
-                pid,
-                source,
-            })
+            data_ranges(pid, vma, *offset, &fresh).map_err(DumpError::reading("map_files", pid))
         }
         Backing::File(_)
         | Backing::Object { .. }

@@ -78,8 +78,7 @@ impl Table {
 
 impl Frames {
     pub fn open(pid: i32, mm: &MmImage, parent: Option<(i32, &MmImage)>) -> Result<Frames, DumpError> {
-        let open =
-            |pid: i32| Table::open(pid).map_err(|source| DumpError::Proc { what: "pagemap", pid, source });
+        let open = |pid: i32| Table::open(pid).map_err(DumpError::reading("pagemap", pid));
         let parent = match parent {
             Some((parent, theirs)) => Some((kept(theirs, mm), open(parent)?)),
             None => None,
@@ -110,7 +109,7 @@ impl Frames {
         while at < end {
             let (stop, kept) = self.next_part(at, end);
             let pages = ((stop - at) / PAGE).clamp(1, BATCH);
-            let failed = |source| DumpError::Proc { what: "pagemap", pid: self.pid, source };
+            let failed = DumpError::reading("pagemap", self.pid);
             let mine = self.own.read(at / PAGE, pages).map_err(failed)?;
             let theirs = match self.parent.as_mut().filter(|_| kept) {
                 Some((_, table)) => table.read(at / PAGE, pages).map_err(failed)?,

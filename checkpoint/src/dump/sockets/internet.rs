@@ -6,6 +6,7 @@
 //! CAP_NET_ADMIN). Repair mode switches SO_REUSEADDR off (do_tcp_setsockopt in net/ipv4/tcp.c), so that option is set
 //! again.
 
+use super::options::SO_BUF_LOCK;
 use super::queue::{ChangedOption, Unreadable, messages, without_offset};
 use super::{filter, options};
 use crate::image::sockets::{Listening, Message, Packet, Peer, SocketImage};
@@ -18,7 +19,7 @@ use linux::socket;
 use linux::socket_message::{Peeked, peek};
 use nix::errno::Errno;
 use nix::poll::PollFlags;
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv4Addr};
 use std::os::fd::BorrowedFd;
 
 /// linux/tcp.h.
@@ -59,17 +60,12 @@ pub fn read(
         kind,
         protocol: number(libc::SO_PROTOCOL)?,
         name: socket::name(copy)?,
-        file: None,
-        peer: Peer::None,
-        listening: None,
         shutdown: found.map_or(0, |socket| socket.shutdown & 3),
-        peer_ids: None,
-        queue: Vec::new(),
         options: options::of_internet(copy, family, kind),
         filter: filter(copy)?,
-        underway: Vec::new(),
         peer_name: socket::peer_name(copy).unwrap_or_default(),
         owner,
+        ..SocketImage::default()
     };
     if let Some(errno) = pending_error::of(copy).filter(|_| !ends) {
         image.peer = Peer::Failed(errno as i32);
@@ -184,7 +180,8 @@ fn both(copy: BorrowedFd<'_>, peer: BorrowedFd<'_>) -> Result<(Vec<u8>, Vec<u8>)
     let (ours, theirs) = (Repair::begin(copy)?, Repair::begin(peer)?);
     for _ in 0..TRIES {
         let before = ours.sequence(TCP_RECV_QUEUE)?;
-        let data = received_in_repair(copy, &ours)?;
+        ours.choose(TCP_RECV_QUEUE)?;
+        let data = received(copy)?;
         let sent = theirs.sequence(TCP_SEND_QUEUE)?;
         // The end of the data has a sequence number too.
         let end = matches!(tcp_state(peer), state::FIN_WAIT1 | state::LAST_ACK | state::CLOSING);
@@ -220,10 +217,9 @@ pub fn unacknowledged(copy: BorrowedFd<'_>) -> Result<Vec<Message>, Unreadable> 
 
 /// Lets a socket receive the `owed` bytes of a peer that was closed, and whose queue nobody can look at any more.
 pub fn let_rest_in(copy: BorrowedFd<'_>, owed: u32) -> Result<(), Errno> {
-    /// Tells whether the kernel may adjust the buffers, which setting their sizes ends (asm-generic/socket.h).
-    const SO_BUF_LOCK: i32 = 72;
     let number = |name| socket::number(copy, libc::SOL_SOCKET, name);
     let set = |name, value: i32| socket::set_option(copy, libc::SOL_SOCKET, name, &value.to_ne_bytes());
+    // Setting a buffer's size ends the kernel's own adjustment of it, unless the locks are put back.
     let (size, locks, _offset) = (number(libc::SO_RCVBUF)?, number(SO_BUF_LOCK)?, without_offset(copy)?);
     set(libc::SO_RCVBUFFORCE, size.saturating_add_unsigned(owed.saturating_mul(4)))?;
     for _ in 0..TRIES {
@@ -235,12 +231,6 @@ pub fn let_rest_in(copy: BorrowedFd<'_>, owed: u32) -> Result<(), Errno> {
         std::thread::sleep(std::time::Duration::from_millis(1));
     }
     set(libc::SO_RCVBUFFORCE, size / 2).and(set(SO_BUF_LOCK, locks))
-}
-
-/// Data that can be read from a socket in repair mode.
-fn received_in_repair(copy: BorrowedFd<'_>, repair: &Repair<'_>) -> Result<Vec<u8>, Unreadable> {
-    repair.choose(TCP_RECV_QUEUE)?;
-    received(copy)
 }
 
 /// A socket in repair mode. Dropping this ends the mode.
@@ -286,7 +276,6 @@ impl Drop for Repair<'_> {
 
 /// Datagrams that can be read, with their header fields.
 fn datagrams(copy: BorrowedFd<'_>, family: i32) -> Result<Vec<Message>, Unreadable> {
-    /// `IP_PKTINFO`, `IP_RECVTTL`, `IP_RECVTOS`; `IPV6_RECVPKTINFO`, `IPV6_RECVHOPLIMIT`, `IPV6_RECVTCLASS`.
     const OF_IPV4: [i32; 3] = [libc::IP_PKTINFO, libc::IP_RECVTTL, libc::IP_RECVTOS];
     const OF_IPV6: [i32; 3] = [libc::IPV6_RECVPKTINFO, libc::IPV6_RECVHOPLIMIT, libc::IPV6_RECVTCLASS];
     if !events(copy).contains(PollFlags::POLLIN) {
@@ -335,10 +324,7 @@ fn datagram(peeked: Peeked) -> Result<Message, Unreadable> {
     };
     match to {
         None => return Err(Unreadable::What("with a datagram that does not tell where it was sent to")),
-        Some(IpAddr::V4(to)) if to.is_broadcast() || to.is_multicast() => {
-            return Err(Unreadable::What("with a datagram that was sent to many"));
-        }
-        Some(IpAddr::V6(to)) if to.is_multicast() => {
+        Some(to) if to.is_multicast() || to == Ipv4Addr::BROADCAST => {
             return Err(Unreadable::What("with a datagram that was sent to many"));
         }
         Some(IpAddr::V6(to)) if to.is_unicast_link_local() => {

@@ -123,7 +123,7 @@ pub fn read(
     if known.is_empty() {
         return Ok(flight);
     }
-    let failed = |errno: Errno| DumpError::Proc { what: "sockets", pid: pids[0], source: errno.into() };
+    let failed = DumpError::reading("sockets", pids[0]);
     let sockets = look(pids, &known).map_err(failed)?;
     let backlog = match waiting {
         Waiting::Later(most) => Backlog::find(&known, &sockets, most).map_err(failed)?,
@@ -238,7 +238,7 @@ pub fn read(
     let connections = known.into_iter().filter(|(ino, _)| is_connection(ino));
     flight.connections = Connections(connections.map(|(_, one)| one.copy).collect());
     images[0].supplement.connections.without_address = addresses::missing(&found);
-    images[0].supplement.connections.renamed = std::mem::take(&mut renamed);
+    images[0].supplement.connections.renamed = renamed;
     images[0].files.sockets = addresses::in_order(found, &sockets).map_err(failed)?;
     connecting::end_calls(images);
     Ok(InFlight { backlog, ..flight })
@@ -304,16 +304,16 @@ fn read_internet(
 fn take_all(pids: &[i32], images: &[ProcessImage]) -> Result<BTreeMap<u64, Known>, DumpError> {
     let mut known = BTreeMap::new();
     for (image, &pid) in images.iter().zip(pids) {
-        let failed = |errno: Errno| DumpError::Proc { what: "sockets", pid, source: errno.into() };
-        let mut pidfd = None;
+        let failed = DumpError::reading("sockets", pid);
+        let mut pidfd: Option<OwnedFd> = None;
         for (ino, fd, _) in inventory::of_table(&image.files) {
             if known.contains_key(&ino) {
                 continue;
             }
-            if pidfd.is_none() {
-                pidfd = Some(pidfd_open(pid).map_err(failed)?);
-            }
-            let Some(open) = &pidfd else { continue };
+            let open = match &pidfd {
+                Some(open) => open,
+                None => pidfd.insert(pidfd_open(pid).map_err(failed)?),
+            };
             let copy = pidfd_getfd(open.as_fd(), fd).map_err(failed)?;
             known.insert(ino, Known { copy, pid });
         }
@@ -339,10 +339,8 @@ fn read_one(
         false => queue::read(copy, kind)?,
     };
     let peer = peer(copy, diag, sockets, queue.reset)?;
-    let mut messages = Vec::with_capacity(queue.messages.len());
-    for peeked in queue.messages {
-        messages.push(message(peeked, flight)?);
-    }
+    let messages =
+        queue.messages.into_iter().map(|peeked| message(peeked, flight)).collect::<Result<_, _>>()?;
     let (file, renamed) = match rules {
         Rules::Standalone => file_of(one.pid, &name, diag)?,
         Rules::Homed => (inventory::file_number(copy).map(SocketFile::at_home), None),
@@ -364,9 +362,7 @@ fn read_one(
         queue: messages,
         options: options::read(copy),
         filter: filter(copy)?,
-        underway: Vec::new(),
-        peer_name: Vec::new(),
-        owner: 0,
+        ..SocketImage::default()
     };
     Ok((image, renamed))
 }
@@ -400,10 +396,8 @@ fn peer(copy: BorrowedFd<'_>, diag: &UnixSocket, sockets: &Sockets, reset: bool)
 }
 
 fn message(peeked: Peeked, flight: &mut InFlight) -> Result<Message, Unreadable> {
-    let mut descriptors = Vec::with_capacity(peeked.descriptors.len());
-    for copy in peeked.descriptors {
-        descriptors.push(flight.place(copy).map_err(Unreadable::What)?);
-    }
+    let places = peeked.descriptors.into_iter().map(|copy| flight.place(copy));
+    let descriptors = places.collect::<Result<_, _>>().map_err(Unreadable::What)?;
     let ids = peeked.credentials.map(|[pid, uid, gid]| Ids { pid: pid as i32, uid, gid });
     Ok(Message {
         data: peeked.data,

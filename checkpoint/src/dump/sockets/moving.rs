@@ -15,7 +15,6 @@ use nix::sched::{CloneFlags, setns};
 use nix::sys::socket::{NetlinkAddr, getsockname};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
-use std::io;
 use std::os::fd::{AsFd, AsRawFd};
 
 /// The treatment of descriptors in flight.
@@ -42,7 +41,7 @@ pub fn read(
     let Some(&first) = pids.first().filter(|_| images.iter().any(is_socket)) else {
         return Ok(Default::default());
     };
-    let failed = |source: io::Error| DumpError::Proc { what: "sockets", pid: first, source };
+    let failed = DumpError::reading("sockets", first);
     // The mappings of a process may be many, and do not matter here.
     let maps: Vec<_> = images.iter_mut().map(|image| std::mem::take(&mut image.mm)).collect();
     let mut read: Vec<ProcessImage> = images.to_vec();

@@ -5,10 +5,11 @@
 //! pending error (`sock_error` in net/unix/af_unix.c), so an empty queue is left alone.
 
 use crate::image::sockets::MAX_MESSAGES;
+use linux::fd::events_now;
 use linux::socket;
 use linux::socket_message::{Peeked, peek, peek_before_last};
 use nix::errno::Errno;
-use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
+use nix::poll::PollFlags;
 use std::os::fd::BorrowedFd;
 
 /// Buffer size for one message, bytes.
@@ -71,9 +72,7 @@ impl Drop for ChangedOption<'_> {
 
 /// Reads the queue of a frozen process' socket.
 pub fn read(copy: BorrowedFd<'_>, kind: i32) -> Result<Queue, Unreadable> {
-    let mut asked = [PollFd::new(copy, PollFlags::POLLIN)];
-    poll(&mut asked, PollTimeout::ZERO)?;
-    let told = asked[0].revents().unwrap_or(PollFlags::empty());
+    let told = PollFlags::from_bits_truncate(events_now(copy, libc::POLLIN as u16)? as i16);
     let reset = told.contains(PollFlags::POLLERR);
     let length = socket::queued(copy, false)?;
     let mut queue = Queue { reset, ..Queue::default() };
