@@ -59,7 +59,7 @@ fn check_apart(image: &ProcessImage) -> Result<(), RestoreError> {
     for (at, thread) in image.threads.iter().enumerate() {
         let UnsharedImage { fs, fs_with, ended } = &thread.apart;
         if ended.is_some_and(|status| at > 0 || image.threads.len() < 2 || !libc::WIFEXITED(status)) {
-            return Err(RestoreError::Unfit("the image is not consistent: a thread that has ended".into()));
+            return Err(RestoreError::inconsistent("a thread that has ended"));
         }
         let is_right = match (fs, fs_with) {
             (None, 0) => true,
@@ -68,7 +68,7 @@ fn check_apart(image: &ProcessImage) -> Result<(), RestoreError> {
             _ => false,
         };
         if !is_right {
-            return Err(RestoreError::Unfit("the image is not consistent: a thread's directory".into()));
+            return Err(RestoreError::inconsistent("a thread's directory"));
         }
         own.extend(fs.as_ref().map(|_| thread.tid));
     }
@@ -77,7 +77,7 @@ fn check_apart(image: &ProcessImage) -> Result<(), RestoreError> {
 
 /// Fails if the image contradicts itself.
 pub(super) fn check_image(image: &ProcessImage) -> Result<(), RestoreError> {
-    let unfit = |what: &str| Err(RestoreError::Unfit(format!("the image is not consistent: {what}")));
+    let unfit = |what: &str| Err(RestoreError::inconsistent(what));
     if image.threads.is_empty() || image.threads.iter().any(|thread| thread.regs.len() != 27) {
         return unfit("a thread without registers");
     }

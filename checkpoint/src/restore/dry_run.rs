@@ -28,7 +28,9 @@ pub fn obstacles<'a>(
     let mut found = Obstacles::default();
     for image in images {
         of_files(image, &mut found);
-        of_program(image, &mut found);
+        if image.supplement.program.is_none() {
+            found.path("mapping", &image.mm.exe, AccessFlags::X_OK);
+        }
         let apart = image.threads.iter().filter_map(|thread| thread.apart.fs.as_ref());
         std::iter::once(&image.fs).chain(apart).for_each(|fs| of_directories(fs, &mut found));
     }
@@ -194,12 +196,6 @@ fn of_files(image: &ProcessImage, found: &mut Obstacles) {
         if let Backing::File(file) = &vma.backing {
             found.path("mapping", &file.path, rights(true, vma.shared && file.may_write));
         }
-    }
-}
-
-fn of_program(image: &ProcessImage, found: &mut Obstacles) {
-    if image.supplement.program.is_none() {
-        found.path("mapping", &image.mm.exe, AccessFlags::X_OK);
     }
 }
 

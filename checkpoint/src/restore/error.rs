@@ -74,8 +74,17 @@ pub enum RestoreError {
 }
 
 impl RestoreError {
-    pub(crate) fn file(what: impl Into<String>, errno: nix::errno::Errno) -> RestoreError {
-        RestoreError::File { what: what.into(), source: errno.into() }
+    pub(crate) fn file(what: impl Into<String>, source: impl Into<std::io::Error>) -> RestoreError {
+        RestoreError::File { what: what.into(), source: source.into() }
+    }
+
+    pub(super) fn pagemap(source: impl Into<std::io::Error>) -> RestoreError {
+        RestoreError::file("reading pagemap", source)
+    }
+
+    /// The error for an image that contradicts itself.
+    pub(super) fn inconsistent(what: &str) -> RestoreError {
+        RestoreError::Unfit(format!("the image is not consistent: {what}"))
     }
 }
 

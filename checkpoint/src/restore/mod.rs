@@ -21,6 +21,7 @@ mod table;
 mod tasks;
 
 pub use descriptors::files::make_local;
+use descriptors::inside::path_to_own;
 pub use descriptors::inside::{give_up_replaced, open_by_path, open_inside};
 pub use descriptors::watches::watch_closed;
 pub use descriptors::{numbers, pipes};
@@ -43,7 +44,7 @@ pub use tasks::clocks;
 pub(crate) use tasks::credentials;
 
 use crate::image::objects::ObjectKey;
-use crate::image::{Backing, MappedFile, ProcessImage, Vma, VmaFlags};
+use crate::image::{Backing, MappedFile, MmImage, ProcessImage, Vma, VmaFlags};
 use crate::tracee::siginfo::SigInfo;
 use crate::tracee::{Tracee, cpu_clocks, is_continued};
 use check::check_all;
@@ -86,8 +87,7 @@ pub trait FileSource {
     /// Opens a file of this program inside the task, to read and write. `ours`: its descriptor here, from
     /// [`Self::object`]. Gives the descriptor number in the task, which the caller closes afterwards.
     fn take_in(&mut self, tracee: &mut Tracee, ours: i32) -> Result<i32, RestoreError> {
-        let path = format!("/proc/{}/fd/{ours}", std::process::id());
-        open_inside(tracee, path.as_bytes(), true)
+        open_inside(tracee, &path_to_own(ours), true)
     }
 
     /// Opens a file as [`Self::take_in`] does, for mappings through which nobody writes to it. A caller may open it
@@ -106,7 +106,8 @@ pub struct Rebuild<'a> {
 }
 
 /// State of a rebuild from the moment its mappings exist. It can be set aside until the rest follows.
-pub(crate) struct Filled {
+#[derive(Default)]
+struct Filled {
     contents: Contents,
     inherited: Option<Inherited>,
     /// Attributes that the task's other threads have from the leader. `Some`: the threads have been made, with all that
@@ -122,11 +123,6 @@ pub(crate) struct Filled {
 }
 
 impl Filled {
-    fn with(contents: Contents, inherited: Option<Inherited>, program: Program) -> Filled {
-        let (queue_after, wiped) = (Vec::new(), Vec::new());
-        Filled { contents, inherited, born: None, parent: None, queue_after, program, wiped }
-    }
-
     /// Leaves out the contents of memory that no copy of the process may have (madvise(2), `MAP_DROPPABLE`), if the
     /// options say so.
     fn wiping(self, image: &ProcessImage, options: RebuildOptions) -> Filled {
@@ -147,26 +143,13 @@ impl<'a> Rebuild<'a> {
     ) -> Result<Rebuild<'a>, RestoreError> {
         check_all(image, tracee, options)?;
         threads::unregister_rseq(tracee)?;
-        let special = layout::empty(tracee)?;
-        if options.place_vdso {
-            vdso::place(tracee, &special, image, options.copies_vdso)?;
-        }
+        let special = layout::empty_but(tracee, &[])?;
+        vdso::place(tracee, &special, image, options)?;
         let keys = Keys::arrange(tracee, &image.mm, false)?;
         let contents = mappings::map_all(tracee, &image.mm.vmas, &image.mm, files, keys)?;
         process_settings::set_policies(tracee, &image.traits, None)?;
-        let filled = Filled::with(contents, None, program_of(image, files)?).wiping(image, options);
-        Ok(Rebuild { tracee, image, options, filled })
-    }
-
-    /// Begins the rebuild of a task that its parent has just made, and which has the parent's memory.
-    pub(crate) fn begin_child(
-        tracee: &'a mut Tracee,
-        image: &'a ProcessImage,
-        parent: &ProcessImage,
-        files: &mut dyn FileSource,
-        options: RebuildOptions,
-    ) -> Result<Rebuild<'a>, RestoreError> {
-        Rebuild::begin_forked(tracee, image, (&parent.mm, Some(parent)), files, options)
+        let filled = Filled { contents, program: program_of(image, files)?, ..Filled::default() };
+        Ok(Rebuild { tracee, image, options, filled: filled.wiping(image, options) })
     }
 
     /// Begins the rebuild of a new child that has the part of the parent's memory that was placed ahead. [`Rebuild::set_parent`] tells
@@ -178,30 +161,30 @@ impl<'a> Rebuild<'a> {
         files: &mut dyn FileSource,
         options: RebuildOptions,
     ) -> Result<Rebuild<'a>, RestoreError> {
-        Rebuild::begin_forked(tracee, image, (&inherited_memory.0, None), files, options)
+        Rebuild::begin_forked(tracee, image, &inherited_memory.0, None, files, options)
     }
 
     /// Begins with a task that has these mappings, and the settings of its parent if that was rebuilt before.
     fn begin_forked(
         tracee: &'a mut Tracee,
         image: &'a ProcessImage,
-        (inherited, parent): (&crate::image::MmImage, Option<&ProcessImage>),
+        inherited: &MmImage,
+        parent: Option<&ProcessImage>,
         files: &mut dyn FileSource,
         options: RebuildOptions,
     ) -> Result<Rebuild<'a>, RestoreError> {
         check_all(image, tracee, options)?;
         threads::unregister_rseq(tracee)?;
-        let (kept, special) = cow::empty(tracee, image, inherited)?;
-        if options.place_vdso {
-            vdso::place(tracee, &special, image, options.copies_vdso)?;
-        }
+        let kept = crate::image::inherited::kept(inherited, &image.mm);
+        let special = cow::unmap_others(tracee, &kept)?;
+        vdso::place(tracee, &special, image, options)?;
         let keys = Keys::arrange(tracee, &image.mm, false)?;
         let (contents, mut inherited) = cow::fit(tracee, image, kept, files, keys)?;
         inherited.is_partial = parent.is_none();
         process_settings::set_policies(tracee, &image.traits, parent.map(|parent| &parent.traits))?;
-        let filled =
-            Filled::with(contents, Some(inherited), program_of(image, files)?).wiping(image, options);
-        Ok(Rebuild { tracee, image, options, filled })
+        let program = program_of(image, files)?;
+        let filled = Filled { contents, inherited: Some(inherited), program, ..Filled::default() };
+        Ok(Rebuild { tracee, image, options, filled: filled.wiping(image, options) })
     }
 
     /// Begins the rebuild of a task in which memory of the process was placed ahead. The image brings only the memory
@@ -215,41 +198,19 @@ impl<'a> Rebuild<'a> {
     ) -> Result<Rebuild<'a>, RestoreError> {
         check_all(image, tracee, options)?;
         threads::unregister_rseq(tracee)?;
-        let contents =
-            prefill.complete(tracee, &image.mm, files, |tracee, special| match options.place_vdso {
-                true => vdso::place(tracee, special, image, options.copies_vdso),
-                false => Ok(()),
-            })?;
+        let contents = prefill.complete(tracee, image, files, options)?;
         process_settings::set_policies(tracee, &image.traits, None)?;
-        let filled = Filled::with(contents, None, Program::Named);
-        Ok(Rebuild { tracee, image, options, filled })
+        Ok(Rebuild { tracee, image, options, filled: Filled { contents, ..Filled::default() } })
     }
 
     /// Begins the rebuild of a task that shares its memory with the task that made it. That memory is there already.
-    pub(crate) fn begin_sharing(
+    fn begin_sharing(
         tracee: &'a mut Tracee,
         image: &'a ProcessImage,
         options: RebuildOptions,
     ) -> Result<Rebuild<'a>, RestoreError> {
         check_all(image, tracee, options)?;
-        let contents = Contents::default();
-        let filled = Filled::with(contents, None, Program::Named);
-        Ok(Rebuild { tracee, image, options, filled })
-    }
-
-    /// Sets the rebuild aside: the memory is there, and the rest comes later.
-    pub(crate) fn set_aside(self) -> Filled {
-        self.filled
-    }
-
-    /// Goes on with a rebuild that was set aside.
-    pub(crate) fn take_up(
-        tracee: &'a mut Tracee,
-        image: &'a ProcessImage,
-        options: RebuildOptions,
-        filled: Filled,
-    ) -> Rebuild<'a> {
-        Rebuild { tracee, image, options, filled }
+        Ok(Rebuild { tracee, image, options, filled: Filled::default() })
     }
 
     /// The task that is being filled.
@@ -310,16 +271,14 @@ impl<'a> Rebuild<'a> {
         let lost = || RestoreError::Unfit("memory of a parent, and there is none".into());
         let pid = self.filled.parent.ok_or_else(lost)?;
         let parent = std::fs::File::open(format!("/proc/{pid}/mem"))
-            .map_err(|source| RestoreError::File { what: "reading a parent's memory".into(), source })?;
+            .map_err(|source| RestoreError::file("reading a parent's memory", source))?;
         let end = addr.checked_add(len).ok_or_else(lost)?;
         let mut buffer = vec![0; len.min(1 << 20) as usize];
-        let mut at = addr;
-        while at < end {
+        for at in (addr..end).step_by(1 << 20) {
             let part = &mut buffer[..(end - at).min(1 << 20) as usize];
             process_vm::fault_in(pid, at, part.len() as u64);
             parent.read_exact_at(part, at).map_err(|_| lost())?;
             self.filled.contents.data(self.tracee, at, part)?;
-            at += part.len() as u64;
         }
         Ok(())
     }
@@ -433,12 +392,8 @@ impl<'a> Rebuild<'a> {
 fn program_of(image: &ProcessImage, files: &mut dyn FileSource) -> Result<Program, RestoreError> {
     let Some(key) = image.supplement.program else { return Ok(Program::Named) };
     match files.object(key)? {
-        objects::Source::File(ours) => {
-            Ok(Program::At(format!("/proc/{}/fd/{ours}", std::process::id()).into_bytes()))
-        }
-        objects::Source::Segment(_) => {
-            Err(RestoreError::Unfit("the image is not consistent: a segment is no program".into()))
-        }
+        objects::Source::File(ours) => Ok(Program::At(path_to_own(ours))),
+        objects::Source::Segment(_) => Err(RestoreError::inconsistent("a segment is no program")),
     }
 }
 

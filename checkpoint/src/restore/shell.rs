@@ -30,7 +30,7 @@ const MAX_TEXT: u64 = 8 << 10;
 const READY: &[u8] = b"ready";
 /// Longest wait until the parent of a saved process notices its end. For descendants, that parent is the first process
 /// of the system, with all of them at once.
-pub(super) const ZOMBIE_LIMIT: Duration = Duration::from_secs(10);
+const ZOMBIE_LIMIT: Duration = Duration::from_secs(10);
 
 /// Starts a child with PID `pid`, and runs `setup` in it. `setup` gets the one descriptor number that it must leave
 /// open, which `files` does not have. Gives the child's PID as this process knows it.
@@ -131,23 +131,21 @@ fn hear(child: i32, ours: OwnedFd) -> Result<(), RestoreError> {
     }))
 }
 
-/// Forks with this PID, by clone3(2). Waits a little while a zombie has the PID.
-pub(super) fn fork_as(pid: i32) -> Result<Side, RestoreError> {
-    let deadline = Instant::now() + ZOMBIE_LIMIT;
-    loop {
-        match fork(0, Some(pid)) {
-            Ok(side) => return Ok(side),
-            Err(Errno::EEXIST) if is_zombie(pid) && Instant::now() < deadline => {
-                std::thread::sleep(Duration::from_millis(5));
-            }
-            Err(Errno::EEXIST) => return Err(taken(pid)),
-            Err(errno) => return Err(RestoreError::Fork { pid, errno }),
-        }
-    }
+/// Forks with this PID, by clone3(2).
+fn fork_as(pid: i32) -> Result<Side, RestoreError> {
+    make_under(pid, || fork(0, Some(pid)))
+}
+
+/// Makes a process with this PID by `make`. Waits a little while a zombie has the PID.
+pub(super) fn make_under<T>(pid: i32, make: impl FnMut() -> Result<T, Errno>) -> Result<T, RestoreError> {
+    act_under(pid, make).map_err(|errno| match errno {
+        Errno::EEXIST => taken(pid),
+        _ => RestoreError::Fork { pid, errno },
+    })
 }
 
 /// Repeats `act`, which needs a PID for a moment, while a zombie has the PID. Gives the result of `act`.
-pub(super) fn act_under<T>(pid: i32, act: impl Fn() -> Result<T, Errno>) -> Result<T, Errno> {
+pub(super) fn act_under<T>(pid: i32, mut act: impl FnMut() -> Result<T, Errno>) -> Result<T, Errno> {
     let deadline = Instant::now() + ZOMBIE_LIMIT;
     loop {
         match act() {
@@ -234,8 +232,7 @@ pub fn leave_zombie(zombie: &ZombieImage, user: u32) -> Result<(), RestoreError>
 
 /// Takes SIGCHLD away. All signals are blocked here, so that the end of a child stays pending.
 pub fn forget_ends_of_children() -> nix::Result<()> {
-    let mut set = SigSet::empty();
-    set.add(Signal::SIGCHLD);
+    let set = SigSet::from(Signal::SIGCHLD);
     let ends = SignalFd::with_flags(&set, SfdFlags::SFD_NONBLOCK | SfdFlags::SFD_CLOEXEC)?;
     // At most one SIGCHLD is ever pending (signal(7)).
     ends.read_signal().map(drop)

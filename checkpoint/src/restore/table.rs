@@ -30,7 +30,7 @@ pub fn check(files: &FilesImage) -> Result<(), RestoreError> {
     let rising = files.fds.windows(2).all(|pair| pair[0].fd < pair[1].fd);
     let there = |fd: &FdImage| (0..=MAX_FD).contains(&fd.fd) && (fd.file as usize) < files.files.len();
     if !rising || !files.fds.iter().all(there) {
-        return Err(RestoreError::Unfit("the image is not consistent: its table of descriptors".into()));
+        return Err(RestoreError::inconsistent("its table of descriptors"));
     }
     Ok(())
 }
@@ -131,10 +131,8 @@ pub struct SharedFiles {
 /// pipes and sockets within it, filled with what was in them.
 pub fn make_shared(images: &[ProcessImage], objects: &Objects) -> Result<SharedFiles, RestoreError> {
     let terminals = Terminals::make(images)?;
-    let (sockets, pipes) = (
-        Sockets::make(images)?,
-        Pipes::make(images.iter().map(|image| (&image.files, image.creds.owner())))?,
-    );
+    let sockets = Sockets::make(images)?;
+    let pipes = Pipes::make(images.iter().map(|image| (&image.files, image.creds.owner())))?;
     let mut makers = FileSources { sockets, terminals: &terminals, pipes, objects };
     let mut given = vec![BTreeMap::new(); images.len()];
     let mut known: BTreeMap<u32, i32> = BTreeMap::new();
@@ -182,26 +180,20 @@ struct FileSources<'a> {
 impl FileSources<'_> {
     /// Makes an open file description. `None`: the process that has the file makes it. `must`: it must be made here.
     fn make(&mut self, file: &OpenFile, must: bool) -> Result<Option<i32>, RestoreError> {
-        let lacks = |what: &str| RestoreError::Unfit(format!("the image lacks {what}"));
+        let with_flags = |made: Option<BorrowedFd<'_>>, what: &str| {
+            let made = made.ok_or_else(|| RestoreError::Unfit(format!("the image lacks {what}")))?;
+            let flags = OFlag::from_bits_retain(file.flags as i32 & libc::O_NONBLOCK);
+            fcntl(made, FcntlArg::F_SETFL(flags))
+                .map_err(|errno| RestoreError::file(format!("setting {what}'s flags"), errno))?;
+            copy(made)
+        };
         Ok(Some(match &file.kind {
             FileKind::Pipe { internal: true } => copy(self.pipes.open(file)?.as_fd())?,
-            FileKind::PtyMaster { index } => {
-                let made = self.terminals.master(*index).ok_or_else(|| lacks("a terminal"))?;
-                let flags = OFlag::from_bits_retain(file.flags as i32 & libc::O_NONBLOCK);
-                fcntl(made, FcntlArg::F_SETFL(flags))
-                    .map_err(|errno| RestoreError::file("setting a terminal's flags", errno))?;
-                copy(made)?
-            }
+            FileKind::PtyMaster { index } => with_flags(self.terminals.master(*index), "a terminal")?,
             FileKind::PtySlave { index } => {
                 copy(self.terminals.slave(*index, file.flags as i32, &file.link)?.as_fd())?
             }
-            FileKind::Socket { .. } => {
-                let made = self.sockets.get(file.stat.1).ok_or_else(|| lacks("a socket"))?;
-                let flags = OFlag::from_bits_retain(file.flags as i32 & libc::O_NONBLOCK);
-                fcntl(made, FcntlArg::F_SETFL(flags))
-                    .map_err(|errno| RestoreError::file("setting a socket's flags", errno))?;
-                copy(made)?
-            }
+            FileKind::Socket { .. } => with_flags(self.sockets.get(file.stat.1), "a socket")?,
             _ if is_late(file) => return Ok(None),
             _ if is_object(file) => {
                 let opened = self.objects.open(file, flags_to_open(file))?;

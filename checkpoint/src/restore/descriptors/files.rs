@@ -12,8 +12,6 @@ use nix::errno::Errno;
 use nix::fcntl::{OFlag, open};
 use nix::sys::epoll::{Epoll, EpollCreateFlags};
 use nix::sys::eventfd::{EfdFlags, EventFd};
-use nix::sys::signal::{SigSet, Signal};
-use nix::sys::signalfd::{SfdFlags, SignalFd};
 use nix::sys::socket::{AddressFamily, SockFlag, SockProtocol, SockType, socket};
 use nix::sys::stat::Mode;
 use nix::unistd::{Whence, lseek};
@@ -36,8 +34,10 @@ const ONCE: i32 = libc::O_CREAT
 /// Makes an open file description like the recorded one, in this process: for things that are the same on every node,
 /// and for files and directories by their path. Epolls and inotifies do not watch anything yet.
 pub fn make_local(file: &OpenFile) -> Result<OwnedFd, RestoreError> {
-    let failed = |errno| RestoreError::file(format!("making {}", String::from_utf8_lossy(&file.link)), errno);
+    let failed = failure("making", file);
     let nonblocking = file.flags as i32 & libc::O_NONBLOCK != 0;
+    let mut of_socket = SockFlag::SOCK_CLOEXEC;
+    of_socket.set(SockFlag::SOCK_NONBLOCK, nonblocking);
     match &file.kind {
         FileKind::LocalDevice => open_device(file).map_err(failed),
         FileKind::Regular { deleted: false } | FileKind::Proc { pid: _ } => {
@@ -68,15 +68,11 @@ pub fn make_local(file: &OpenFile) -> Result<OwnedFd, RestoreError> {
         }
         FileKind::UnusedSocket { kind } => {
             let kind = SockType::try_from(*kind).map_err(failed)?;
-            let mut flags = SockFlag::SOCK_CLOEXEC;
-            flags.set(SockFlag::SOCK_NONBLOCK, nonblocking);
-            socket(AddressFamily::Unix, kind, flags, None).map_err(failed)
+            socket(AddressFamily::Unix, kind, of_socket, None).map_err(failed)
         }
         FileKind::Uring(ring) => super::urings::make(ring),
         FileKind::RouteSocket => {
-            let mut flags = SockFlag::SOCK_CLOEXEC;
-            flags.set(SockFlag::SOCK_NONBLOCK, nonblocking);
-            let made = socket(AddressFamily::Netlink, SockType::Raw, flags, SockProtocol::NetlinkRoute)
+            let made = socket(AddressFamily::Netlink, SockType::Raw, of_socket, SockProtocol::NetlinkRoute)
                 .map_err(failed)?;
             if file.pos != 0 {
                 // glibc takes only answers to the port that it knows. That may be taken by a relative with the same socket, of
@@ -85,24 +81,16 @@ pub fn make_local(file: &OpenFile) -> Result<OwnedFd, RestoreError> {
             }
             Ok(made)
         }
-        FileKind::SignalFd { mask } => {
-            let mut set = SigSet::empty();
-            for signal in Signal::iterator().filter(|&signal| mask >> (signal as i32 - 1) & 1 == 1) {
-                set.add(signal);
-            }
-            let mut flags = SfdFlags::SFD_CLOEXEC;
-            flags.set(SfdFlags::SFD_NONBLOCK, nonblocking);
-            if mask >> 31 != 0 {
-                // nix knows no real-time signals.
-                return linux::signalfd::make(*mask, nonblocking).map_err(failed);
-            }
-            Ok(SignalFd::with_flags(&set, flags).map_err(failed)?.into())
-        }
+        FileKind::SignalFd { mask } => linux::signalfd::make(*mask, nonblocking).map_err(failed),
         other => Err(RestoreError::Unfit(format!(
             "{} cannot be made anew ({other:?})",
             String::from_utf8_lossy(&file.link)
         ))),
     }
+}
+
+fn failure(doing: &'static str, file: &OpenFile) -> impl Fn(Errno) -> RestoreError + Copy {
+    move |errno| RestoreError::file(format!("{doing} {}", String::from_utf8_lossy(&file.link)), errno)
 }
 
 /// Flags to open a file once more.
@@ -192,25 +180,25 @@ fn open_device(file: &OpenFile) -> Result<OwnedFd, Errno> {
 /// nowhere.
 fn open_directory(file: &OpenFile) -> Result<OwnedFd, RestoreError> {
     match way_to(file, false)? {
-        Reopen::Removed(_) => nameless::open_removed_directory(file, flags_to_open(file)),
-        Reopen::Named(path) => open_path(path, file).map_err(|errno| {
-            RestoreError::file(format!("opening {}", String::from_utf8_lossy(&file.link)), errno)
-        }),
+        Reopen::Removed(path) => {
+            let mode = Mode::from_bits_truncate(file.stat.2 & 0o7777);
+            let flags = OFlag::from_bits_retain(flags_to_open(file));
+            nameless::removed_directory(path, mode, flags).map_err(failure("making", file))
+        }
+        Reopen::Named(path) => open_path(path, file).map_err(failure("opening", file)),
     }
 }
 
 /// Makes something that was opened with O_PATH and has been removed: a directory, or a link with this target.
 pub(crate) fn open_removed_place(file: &OpenFile, target: Option<&[u8]>) -> Result<OwnedFd, RestoreError> {
     let flags = OFlag::from_bits_retain((file.flags as i32 & !ONCE) | libc::O_PATH);
-    let path = match way_to(file, target.is_some())? {
-        Reopen::Removed(path) | Reopen::Named(path) => path,
-    };
+    let (Reopen::Removed(path) | Reopen::Named(path)) = way_to(file, target.is_some())?;
     let mode = Mode::from_bits_truncate(file.stat.2 & 0o7777);
     let made = match target {
         Some(target) => nameless::removed_link(path, target, flags),
         None => nameless::removed_directory(path, mode, flags),
     };
-    made.map_err(|errno| RestoreError::file(format!("making {}", String::from_utf8_lossy(&file.link)), errno))
+    made.map_err(failure("making", file))
 }
 
 /// Opens something that was opened with O_PATH, a symbolic link too.
@@ -218,9 +206,8 @@ fn open_place(file: &OpenFile) -> Result<OwnedFd, RestoreError> {
     let name = String::from_utf8_lossy(&file.link);
     let flags = (file.flags as i32 & !ONCE) | libc::O_PATH | libc::O_CLOEXEC;
     let opened = open(OsStr::from_bytes(&file.link), OFlag::from_bits_retain(flags), Mode::empty())
-        .map_err(|errno| RestoreError::file(format!("opening {name}"), errno))?;
-    let found = nix::sys::stat::fstat(&opened)
-        .map_err(|errno| RestoreError::file(format!("looking at {name}"), errno))?;
+        .map_err(failure("opening", file))?;
+    let found = nix::sys::stat::fstat(&opened).map_err(failure("looking at", file))?;
     // Each node has its own inode of a device.
     let are_devices = [found.st_mode, file.stat.2].iter().all(|mode| mode & libc::S_IFMT == libc::S_IFCHR);
     if found.st_ino != file.stat.1 && !(are_devices && file.link.starts_with(b"/dev/")) {
@@ -238,8 +225,7 @@ fn open_namespace(file: &OpenFile) -> Result<OwnedFd, RestoreError> {
     if !same {
         return Err(RestoreError::Unfit(format!("the namespace {name} is another one here")));
     }
-    open(path.as_str(), OFlag::O_RDONLY | OFlag::O_CLOEXEC, Mode::empty())
-        .map_err(|errno| RestoreError::file(format!("opening {name}"), errno))
+    open(path.as_str(), OFlag::O_RDONLY | OFlag::O_CLOEXEC, Mode::empty()).map_err(failure("opening", file))
 }
 
 /// The flags for pidfd_open(2), from those of the open file. `PIDFD_THREAD` is `O_EXCL`.

@@ -6,6 +6,11 @@ use crate::tracee::{Call, Tracee};
 use linux::rlimit::Lifted;
 use std::collections::BTreeMap;
 
+/// The path by which a task finds a descriptor of this program.
+pub fn path_to_own(fd: i32) -> Vec<u8> {
+    format!("/proc/{}/fd/{fd}", std::process::id()).into_bytes()
+}
+
 /// Opens a file by path inside the task. Gives its number there.
 pub fn open_inside(tracee: &mut Tracee, path: &[u8], writable: bool) -> Result<i32, RestoreError> {
     open_all_inside(tracee, &[(path, writable)]).map(|fds| fds[0])

@@ -8,7 +8,7 @@ use crate::restore::RestoreError;
 use nix::errno::Errno;
 use nix::fcntl::{OFlag, open};
 use nix::sys::stat::Mode;
-use nix::unistd::{AccessFlags, UnlinkatFlags, access, mkdir, symlinkat, unlink, unlinkat};
+use nix::unistd::{AccessFlags, UnlinkatFlags, access, mkdir, symlinkat, unlinkat};
 use std::ffi::{OsStr, OsString};
 use std::fs::File;
 use std::os::fd::OwnedFd;
@@ -21,13 +21,14 @@ const NAMES: u32 = 1000;
 /// The path that the file had: its link without the kernel's " (deleted)".
 pub(super) fn base(file: &OpenFile) -> Result<&[u8], RestoreError> {
     let base = file.link.strip_suffix(b" (deleted)").filter(|base| base.first() == Some(&b'/'));
-    base.ok_or_else(|| {
-        RestoreError::Unfit("the image is not consistent: a file without a name has one".into())
-    })
+    base.ok_or_else(|| RestoreError::inconsistent("a file without a name has one"))
 }
 
 /// Makes something at the path `base`, or at the first free path like it. Gives that path too.
-fn with_free_name<T>(base: &[u8], make: impl Fn(&OsStr) -> Result<T, Errno>) -> Result<(OsString, T), Errno> {
+pub(super) fn with_free_name<T>(
+    base: &[u8],
+    make: impl Fn(&OsStr) -> Result<T, Errno>,
+) -> Result<(OsString, T), Errno> {
     for n in 0..NAMES {
         let mut name = base.to_vec();
         if n > 0 {
@@ -68,16 +69,16 @@ impl Drop for Temporary {
 
 /// Makes something at `path`, opens it by `open`, and removes its name by `remove`. If nothing can be made there (the
 /// file system is gone or read-only), the directory for temporary files serves: no name leads to the result anyway.
-fn pass<T>(
+fn pass<M, T>(
     path: &[u8],
-    make: impl Fn(&OsStr) -> Result<(), Errno>,
-    open: impl Fn(&OsStr) -> Result<T, Errno>,
+    make: impl Fn(&OsStr) -> Result<M, Errno>,
+    open: impl Fn(&OsStr, M) -> Result<T, Errno>,
     remove: UnlinkatFlags,
 ) -> Result<T, Errno> {
     let at = |path: &Path| {
         let _temporary = Temporary::to(path)?;
-        let (name, ()) = with_free_name(path.as_os_str().as_bytes(), &make)?;
-        let opened = open(&name);
+        let (name, made) = with_free_name(path.as_os_str().as_bytes(), &make)?;
+        let opened = open(&name, made);
         unlinkat(nix::fcntl::AT_FDCWD, name.as_os_str(), remove)?;
         opened
     };
@@ -104,7 +105,15 @@ pub(crate) fn can_pass(path: &[u8]) -> Result<(), Errno> {
 /// `O_TMPFILE`.
 pub(crate) fn create(path: &[u8], temporary: Option<u32>) -> Result<File, Errno> {
     let mode = Mode::S_IRUSR | Mode::S_IWUSR;
-    let Some(access) = temporary else { return create_named(path, mode) };
+    let Some(access) = temporary else {
+        let flags = OFlag::O_RDWR | OFlag::O_CLOEXEC | OFlag::O_NOFOLLOW | OFlag::O_CREAT | OFlag::O_EXCL;
+        return pass(
+            path,
+            |name| open(name, flags, mode),
+            |_, made| Ok(made.into()),
+            UnlinkatFlags::NoRemoveDir,
+        );
+    };
     let flags = OFlag::from_bits_retain(libc::O_TMPFILE | access as i32 & libc::O_ACCMODE | libc::O_CLOEXEC);
     let mut directory = Path::new(OsStr::from_bytes(path));
     while let Some(above) = directory.parent() {
@@ -117,37 +126,17 @@ pub(crate) fn create(path: &[u8], temporary: Option<u32>) -> Result<File, Errno>
     Err(Errno::ENOENT)
 }
 
-/// Makes a file that has a name for a moment.
-fn create_named(path: &[u8], mode: Mode) -> Result<File, Errno> {
-    let flags = OFlag::O_RDWR | OFlag::O_CLOEXEC | OFlag::O_NOFOLLOW | OFlag::O_CREAT | OFlag::O_EXCL;
-    let made = |path: &Path| {
-        let _temporary = Temporary::to(path)?;
-        let (name, made) = with_free_name(path.as_os_str().as_bytes(), |name| open(name, flags, mode))?;
-        unlink(name.as_os_str())?;
-        Ok(made.into())
-    };
-    let path = Path::new(OsStr::from_bytes(path));
-    made(path).or_else(|errno| made(&elsewhere(path)).map_err(|_: Errno| errno))
-}
-
 /// Makes a directory that had this path, and was removed while a process was in it or had it open.
 pub(crate) fn removed_directory(path: &[u8], mode: Mode, flags: OFlag) -> Result<OwnedFd, Errno> {
-    let opened = |name: &OsStr| open(name, flags | OFlag::O_CLOEXEC, Mode::empty());
+    let opened = |name: &OsStr, ()| open(name, flags | OFlag::O_CLOEXEC, Mode::empty());
     pass(path, |name| mkdir(name, mode), opened, UnlinkatFlags::RemoveDir)
 }
 
 /// Makes a symbolic link that was removed while it was open (`O_PATH | O_NOFOLLOW`).
 pub(super) fn removed_link(path: &[u8], target: &[u8], flags: OFlag) -> Result<OwnedFd, Errno> {
     let make = |name: &OsStr| symlinkat(OsStr::from_bytes(target), nix::fcntl::AT_FDCWD, name);
-    let opened = |name: &OsStr| open(name, flags | OFlag::O_CLOEXEC, Mode::empty());
+    let opened = |name: &OsStr, ()| open(name, flags | OFlag::O_CLOEXEC, Mode::empty());
     pass(path, make, opened, UnlinkatFlags::NoRemoveDir)
-}
-
-/// Makes a directory that was removed while it was open.
-pub(super) fn open_removed_directory(file: &OpenFile, flags: i32) -> Result<OwnedFd, RestoreError> {
-    let mode = Mode::from_bits_truncate(file.stat.2 & 0o7777);
-    removed_directory(base(file)?, mode, OFlag::from_bits_retain(flags))
-        .map_err(|errno| RestoreError::file(format!("making {}", String::from_utf8_lossy(&file.link)), errno))
 }
 
 #[cfg(test)]

@@ -1,5 +1,6 @@
 //! Makes the pipes and FIFOs that the processes of an image have among themselves, filled with what was in them.
 
+use super::nameless::with_free_name;
 use crate::image::{FileKind, FilesImage, OpenFile, PipeImage};
 use crate::inspect::pipes::identity;
 use crate::restore::RestoreError;
@@ -10,14 +11,12 @@ use nix::fcntl::{FcntlArg, OFlag, fcntl, open};
 use nix::sys::stat::{Mode, fstat, lstat};
 use nix::unistd::{mkfifo, unlink};
 use std::collections::BTreeMap;
-use std::ffi::{OsStr, OsString};
+use std::ffi::OsStr;
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
-use std::os::unix::ffi::{OsStrExt, OsStringExt};
+use std::os::unix::ffi::OsStrExt;
 
 /// Flags that an open file description of a pipe can have.
 const PIPE_FLAGS: i32 = libc::O_ACCMODE | libc::O_NONBLOCK | libc::O_DIRECT;
-/// Most names that are tried for a FIFO, as its own name may be another file's.
-const NAMES: u32 = 1000;
 
 /// The pipes of an image, by what identifies their ends.
 #[derive(Default)]
@@ -75,7 +74,7 @@ impl Pipes {
         let later = OFlag::from_bits_retain(flags & !libc::O_ACCMODE);
         if fresh && flags & libc::O_ACCMODE != libc::O_RDWR {
             fcntl(end, FcntlArg::F_SETFL(later)).map_err(failed)?;
-            return end.try_clone().map_err(|source| RestoreError::File { what: "a pipe".into(), source });
+            return end.try_clone().map_err(|source| RestoreError::file("a pipe", source));
         }
         // The end is opened anew, as it needs an open file description of its own.
         let path = format!("/proc/self/fd/{}", end.as_raw_fd());
@@ -120,31 +119,14 @@ fn open_fifo(file: &OpenFile, image: &PipeImage, ends: &[&OpenFile]) -> Result<[
         let Some(base) = file.link.strip_suffix(b" (deleted)") else {
             return Err(RestoreError::Unfit(format!("the FIFO {name} is not there any more")));
         };
-        let path = new_fifo(base, file.stat.2).map_err(failed)?;
+        let mode = Mode::from_bits_truncate(file.stat.2);
+        let (path, ()) = with_free_name(base, |name| mkfifo(name, mode)).map_err(failed)?;
         let opened = open_it(&path);
         unlink(path.as_os_str()).map_err(failed)?;
         opened.map_err(failed)?
     };
-    let other =
-        opened.try_clone().map_err(|source| RestoreError::File { what: name.into_owned(), source })?;
+    let other = opened.try_clone().map_err(|source| RestoreError::file(name.into_owned(), source))?;
     Ok([opened, other])
-}
-
-/// Makes a FIFO with this name, or with one like it if that is in use. Gives the name.
-fn new_fifo(path: &[u8], mode: u32) -> Result<OsString, Errno> {
-    let mode = Mode::from_bits_truncate(mode);
-    for n in 0..NAMES {
-        let mut name = path.to_vec();
-        if n > 0 {
-            name.extend_from_slice(format!(".{n}").as_bytes());
-        }
-        let name = OsString::from_vec(name);
-        match mkfifo(name.as_os_str(), mode) {
-            Err(Errno::EEXIST) => {}
-            made => return made.map(|()| name),
-        }
-    }
-    Err(Errno::EEXIST)
 }
 
 fn fill(writing: &OwnedFd, image: &PipeImage) -> Result<(), RestoreError> {
@@ -156,7 +138,7 @@ fn fill(writing: &OwnedFd, image: &PipeImage) -> Result<(), RestoreError> {
     let mut rest = image.data.as_slice();
     for &(length, packet) in pieces {
         let Some((piece, after)) = rest.split_at_checked(length as usize) else {
-            return Err(RestoreError::Unfit("the image is not consistent: contents of a pipe".into()));
+            return Err(RestoreError::inconsistent("contents of a pipe"));
         };
         rest = after;
         if image.pieces.is_empty() {

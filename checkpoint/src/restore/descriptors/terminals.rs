@@ -2,7 +2,7 @@
 
 use crate::image::terminals::{MAX_TERMINALS, TerminalImage};
 use crate::image::{FileKind, OpenFile, ProcessImage};
-use crate::restore::{RestoreError, open_inside};
+use crate::restore::{RestoreError, open_inside, path_to_own};
 use crate::tracee::Tracee;
 use linux::act_as::{Impersonation, act};
 use linux::fd::own;
@@ -23,6 +23,7 @@ use std::time::{Duration, Instant};
 const LIMIT: Duration = Duration::from_secs(2);
 
 /// The pseudo-terminals of an image, by their numbers.
+#[derive(Default)]
 pub struct Terminals {
     masters: BTreeMap<u32, OwnedFd>,
     slaves: BTreeMap<u32, OwnedFd>,
@@ -36,24 +37,26 @@ fn failed(index: u32, what: &str, errno: Errno) -> RestoreError {
     RestoreError::file(format!("the terminal /dev/pts/{index}: {what}"), errno)
 }
 
-fn unfit(what: &str) -> RestoreError {
-    RestoreError::Unfit(format!("the image is not consistent: {what}"))
+/// The terminals of all processes, which the first image has.
+fn terminals_of(images: &[ProcessImage]) -> &[TerminalImage] {
+    images.first().map_or(&[], |root| &root.files.terminals)
 }
 
 impl Terminals {
     /// Makes the pseudo-terminals of an image.
     pub fn make(images: &[ProcessImage]) -> Result<Terminals, RestoreError> {
-        let (masters, slaves, sessions) = (BTreeMap::new(), BTreeMap::new(), BTreeMap::new());
-        let mut made = Terminals { masters, slaves, sessions, _devices: open_devices(images)? };
-        let wanted: &[TerminalImage] = images.first().map_or(&[], |root| &root.files.terminals);
+        let mut made = Terminals { _devices: open_devices(images)?, ..Terminals::default() };
+        let wanted = terminals_of(images);
         if wanted.len() > MAX_TERMINALS {
-            return Err(unfit("too many terminals"));
+            return Err(RestoreError::inconsistent("too many terminals"));
         }
         let files = || images.iter().flat_map(|image| &image.files.files);
         let mut others: BTreeMap<u32, OwnedFd> = BTreeMap::new();
         for image in wanted {
             let is_it = |file: &&OpenFile| file.kind == FileKind::PtyMaster { index: image.index };
-            let file = files().find(is_it).ok_or_else(|| unfit("a terminal without a master"))?;
+            let file = files()
+                .find(is_it)
+                .ok_or_else(|| RestoreError::inconsistent("a terminal without a master"))?;
             let master = allocate(image.index, &file.link, &mut others)?;
             // A session keeps its terminal even if none of its files is in the image.
             let has_slave = image.session.0 > 0
@@ -76,7 +79,7 @@ impl Terminals {
     /// Opens the slave of a pseudo-terminal once more.
     pub fn slave(&self, index: u32, flags: i32, link: &[u8]) -> Result<OwnedFd, RestoreError> {
         let Some(master) = self.masters.get(&index).filter(|_| self.slaves.contains_key(&index)) else {
-            return Err(unfit("a terminal without a slave"));
+            return Err(RestoreError::inconsistent("a terminal without a slave"));
         };
         let kept = flags & (libc::O_ACCMODE | libc::O_NONBLOCK) | libc::O_CLOEXEC | libc::O_NOCTTY;
         let opened = match self.slaves.get(&index) {
@@ -94,8 +97,7 @@ impl Terminals {
     pub fn control_inside(&self, session: i32, tracee: &mut Tracee) -> Result<(), RestoreError> {
         let slave = self.sessions.get(&session).and_then(|index| self.slaves.get(index));
         let Some(slave) = slave else { return Ok(()) };
-        let path = format!("/proc/{}/fd/{}", std::process::id(), slave.as_raw_fd());
-        let fd = open_inside(tracee, path.as_bytes(), true)? as u64;
+        let fd = open_inside(tracee, &path_to_own(slave.as_raw_fd()), true)? as u64;
         let args = [fd, libc::TIOCSCTTY, 0, 0, 0, 0];
         tracee.must(0, "making a terminal the controlling one", libc::SYS_ioctl, args)?;
         tracee.must(0, "closing a terminal", libc::SYS_close, [fd, 0, 0, 0, 0, 0])?;
@@ -111,7 +113,7 @@ impl Terminals {
 
     /// Sets the modes that would keep terminals closed. All files are open.
     pub fn finish(&self, images: &[ProcessImage]) -> Result<(), RestoreError> {
-        for image in images.first().map_or(&[][..], |root| &root.files.terminals) {
+        for image in terminals_of(images) {
             let at = |errno| failed(image.index, "its modes", errno);
             if let (true, Some(slave)) = (image.exclusive, self.slaves.get(&image.index)) {
                 pty::turn(slave.as_fd(), Switch::Exclusive, true).map_err(at)?;
@@ -132,7 +134,7 @@ fn open_devices(images: &[ProcessImage]) -> Result<Vec<OwnedFd>, RestoreError> {
     });
     let mut opened = Vec::new();
     for (file, modes) in devices {
-        let file = file.ok_or_else(|| unfit("a terminal device"))?;
+        let file = file.ok_or_else(|| RestoreError::inconsistent("a terminal device"))?;
         let name = String::from_utf8_lossy(&file.link).into_owned();
         let at = |errno| RestoreError::file(format!("opening the terminal {name}"), errno);
         // Without O_NONBLOCK, a serial line would wait for a carrier.
@@ -141,7 +143,8 @@ fn open_devices(images: &[ProcessImage]) -> Result<Vec<OwnedFd>, RestoreError> {
         if nix::sys::stat::fstat(&device).map_err(at)?.st_rdev != file.stat.3 {
             return Err(RestoreError::Unfit(format!("the terminal {name} is another device here")));
         }
-        let modes = <[u8; TERMIOS]>::try_from(modes.as_slice()).map_err(|_| unfit("a terminal's modes"))?;
+        let modes = <[u8; TERMIOS]>::try_from(modes.as_slice())
+            .map_err(|_| RestoreError::inconsistent("a terminal's modes"))?;
         pty::set_termios(device.as_fd(), &modes).map_err(at)?;
         opened.push(device);
     }
@@ -180,7 +183,7 @@ pub(crate) fn hung_up(file: &OpenFile) -> Result<OwnedFd, RestoreError> {
 /// taken.
 fn allocate(index: u32, link: &[u8], others: &mut BTreeMap<u32, OwnedFd>) -> Result<OwnedFd, RestoreError> {
     if !link.ends_with(b"/ptmx") {
-        return Err(unfit("the name of a terminal's master"));
+        return Err(RestoreError::inconsistent("the name of a terminal's master"));
     }
     let deadline = Instant::now() + LIMIT;
     loop {
@@ -227,23 +230,19 @@ fn set_up(
     has_slave: bool,
 ) -> Result<Option<OwnedFd>, RestoreError> {
     let at = |what: &'static str| move |errno| failed(image.index, what, errno);
-    let termios =
-        <[u8; TERMIOS]>::try_from(image.termios.as_slice()).map_err(|_| unfit("a terminal's modes"))?;
-    let window =
-        <[u8; pty::WINDOW]>::try_from(image.window.as_slice()).map_err(|_| unfit("a terminal's size"))?;
+    let termios = <[u8; TERMIOS]>::try_from(image.termios.as_slice())
+        .map_err(|_| RestoreError::inconsistent("a terminal's modes"))?;
+    let window = <[u8; pty::WINDOW]>::try_from(image.window.as_slice())
+        .map_err(|_| RestoreError::inconsistent("a terminal's size"))?;
     pty::turn(master, Switch::Lock, false).map_err(at("unlocking it"))?;
     pty::set_window(master, &window).map_err(at("its size"))?;
     pty::set_termios(master, &termios).map_err(at("its modes"))?;
     let path = format!("/dev/pts/{}", image.index);
-    let io = |source| RestoreError::File { what: format!("the owner of {path}"), source };
+    let io = |source| RestoreError::file(format!("the owner of {path}"), source);
     let (mode, uid, gid) = image.mode;
     let needs_slave = has_slave || image.hung_up || !image.input.is_empty() || !image.output.is_empty();
-    let slave = match needs_slave {
-        true => Some(
-            pty::peer(master, libc::O_RDWR | libc::O_NOCTTY | libc::O_CLOEXEC).map_err(at("opening it"))?,
-        ),
-        false => None,
-    };
+    let slave = needs_slave.then(|| pty::peer(master, libc::O_RDWR | libc::O_NOCTTY | libc::O_CLOEXEC));
+    let slave = slave.transpose().map_err(at("opening it"))?;
     if let Some(slave) = &slave {
         put(master, slave.as_fd(), &termios, &image.input, &image.output).map_err(at("what waits in it"))?;
     }
@@ -258,7 +257,7 @@ fn set_up(
 /// Puts the right process group into the foreground of each terminal. The session's leader does this, when all groups
 /// are there.
 pub fn set_foreground(images: &[ProcessImage], tracees: &mut [&mut Tracee]) -> Result<(), RestoreError> {
-    for terminal in images.first().map_or(&[][..], |root| &root.files.terminals) {
+    for terminal in terminals_of(images) {
         let (session, group) = terminal.session;
         let leader = images.iter().position(|image| image.pid == session && image.sid == session);
         let Some(tracee) = leader.filter(|_| group > 0).and_then(|at| tracees.get_mut(at)) else { continue };

@@ -91,7 +91,7 @@ pub fn watch_closed(images: &[ProcessImage], pids: &[i32]) -> Result<(), Restore
 }
 
 fn no_holder() -> RestoreError {
-    RestoreError::Unfit("the image is not consistent: what an epoll watches".into())
+    RestoreError::inconsistent("what an epoll watches")
 }
 
 /// Whether a one-shot target has told its event.
@@ -254,7 +254,7 @@ fn watch_files(
     let mut last = 0;
     for watch in watches {
         if watch.wd <= last {
-            return Err(RestoreError::Unfit("the image is not consistent: numbers of watches".into()));
+            return Err(RestoreError::inconsistent("numbers of watches"));
         }
         last = watch.wd;
         let file = match watch.path.is_empty() {

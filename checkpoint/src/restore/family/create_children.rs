@@ -6,12 +6,11 @@ use crate::image::{ProcessImage, ZombieImage};
 use crate::inspect::relations::{self, ForkedBy};
 use crate::inspect::shares;
 use crate::restore::RestoreError;
-use crate::restore::shell::{ZOMBIE_LIMIT, is_zombie, taken};
+use crate::restore::shell::make_under;
 use crate::restore::tasks::threads;
 use crate::tracee::{Call, NewChild, Tracee, TraceeError};
 use linux::ptrace::{self, Stop};
 use linux::wait;
-use nix::errno::Errno;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
@@ -65,11 +64,6 @@ impl ForkPlan {
         plan
     }
 
-    /// Whether no process has to be created.
-    pub fn is_empty(&self) -> bool {
-        self.living.is_empty()
-    }
-
     /// Children of `parent` that are forked so: zombies first, then the others in the images' order.
     fn of(&self, images: &[ProcessImage], parent: usize, is: impl Fn(ForkedBy) -> bool) -> Vec<Child> {
         let pid = images[parent].pid;
@@ -84,9 +78,6 @@ impl ForkPlan {
 impl Family<'_> {
     /// Creates the children of process `who`, whose memory is there. Makes the session that the process leads.
     pub(crate) fn create_children(&mut self, who: usize, hooks: &mut dyn Hooks) -> Result<(), RestoreError> {
-        if self.plan.is_empty() {
-            return Ok(());
-        }
         let image = &self.images[who];
         let born =
             |family: &Self, forked_by: ForkedBy| family.plan.of(family.images, who, |one| one == forked_by);
@@ -136,7 +127,7 @@ impl Family<'_> {
         if let Some(found) = self.plan.temporary.iter().position(|one| one.pid == session) {
             return Ok(found);
         }
-        let leader = self.make_temporary(Maker::Member(parent), parent, session, 0, libc::SIGCHLD, None)?;
+        let leader = self.make_temporary(Maker::Member(parent), parent, session, 0, None)?;
         self.make_session(Maker::Temporary(leader))?;
         Ok(leader)
     }
@@ -172,7 +163,8 @@ impl Family<'_> {
                 let image = &self.images[child];
                 let shared = image.shares.each().into_iter().filter(|&(with, ..)| with != 0);
                 let flags = shared.fold(flags, |flags, (_, flag, _)| flags | flag);
-                let made = self.make(maker, image.pid, flags, (image.exit_signal, image.parent_tid))?;
+                let new = NewChild { pid: image.pid, flags, exit_signal: image.exit_signal };
+                let made = self.make(maker, new, image.parent_tid)?;
                 let memory = match maker {
                     _ if image.shares.memory != 0 => Memory::Shared,
                     // A temporary process has the memory of its parent, which is the child's parent too.
@@ -180,16 +172,13 @@ impl Family<'_> {
                     Maker::Member(who) if self.images[who].pid == image.ppid => Memory::Parents,
                     Maker::Member(_) => Memory::Anothers,
                 };
-                self.members[child] = Some(Member::born(made, memory));
+                self.members[child] = Some(Member { tracee: made, filled: None, born: Some(memory) });
                 Ok(())
             }
             Child::Zombie(parent, n) => {
                 let zombie = self.images[parent].zombies[n];
-                let leader = zombie.sid == zombie.pid;
-                let exit_signal = zombie.exit_signal;
-                let made =
-                    self.make_temporary(maker, parent, zombie.pid, flags, exit_signal, Some(zombie))?;
-                if leader {
+                let made = self.make_temporary(maker, parent, zombie.pid, flags, Some(zombie))?;
+                if zombie.sid == zombie.pid {
                     self.make_session(Maker::Temporary(made))?;
                 }
                 Ok(())
@@ -203,40 +192,24 @@ impl Family<'_> {
         parent: usize,
         pid: i32,
         flags: u64,
-        exit_signal: i32,
         zombie: Option<ZombieImage>,
     ) -> Result<usize, RestoreError> {
-        let parent_tid = zombie.map_or(0, |zombie| zombie.parent_tid);
-        let tracee = self.make(maker, pid, flags, (exit_signal, parent_tid))?;
+        let (exit_signal, parent_tid) =
+            zombie.map_or((libc::SIGCHLD, 0), |it| (it.exit_signal, it.parent_tid));
+        let tracee = self.make(maker, NewChild { pid, flags, exit_signal }, parent_tid)?;
         self.plan.temporary.push(Temporary { tracee, pid, parent, zombie });
         Ok(self.plan.temporary.len() - 1)
     }
 
     /// Creates a process. `parent_tid`: the thread of its maker that has it as a child.
-    fn make(
-        &mut self,
-        maker: Maker,
-        pid: i32,
-        flags: u64,
-        (exit_signal, parent_tid): (i32, i32),
-    ) -> Result<Tracee, RestoreError> {
-        let new_child = NewChild { pid, flags, exit_signal };
+    fn make(&mut self, maker: Maker, child: NewChild, parent_tid: i32) -> Result<Tracee, RestoreError> {
         let thread = self.thread_of(maker, parent_tid)?;
         let tracee = self.tracee(maker)?;
-        let deadline = Instant::now() + ZOMBIE_LIMIT;
-        loop {
-            match tracee.make_child(thread, new_child) {
-                Ok(made) => return Ok(made),
-                Err(TraceeError::Inside { errno: Errno::EEXIST, .. })
-                    if is_zombie(pid) && Instant::now() < deadline =>
-                {
-                    std::thread::sleep(Duration::from_millis(5));
-                }
-                Err(TraceeError::Inside { errno: Errno::EEXIST, .. }) => return Err(taken(pid)),
-                Err(TraceeError::Inside { errno, .. }) => return Err(RestoreError::Fork { pid, errno }),
-                Err(other) => return Err(other.into()),
-            }
-        }
+        let made = make_under(child.pid, || match tracee.make_child(thread, child) {
+            Err(TraceeError::Inside { errno, .. }) => Err(errno),
+            other => Ok(other),
+        });
+        Ok(made??)
     }
 
     /// Creates a leader for process group `group`, whose leader is gone. `member`, a process of the group, forks it.
@@ -253,7 +226,7 @@ impl Family<'_> {
             Maker::Member(_) => 0,
             Maker::Temporary(_) => libc::CLONE_PARENT as u64,
         };
-        let leader = self.make_temporary(maker, parent, group, flags, libc::SIGCHLD, None)?;
+        let leader = self.make_temporary(maker, parent, group, flags, None)?;
         self.plan.temporary[leader].tracee.must(0, "making a group", libc::SYS_setpgid, [0; 6])?;
         Ok(())
     }

@@ -9,9 +9,6 @@ use nix::unistd::{Pid, getpgid, getsid};
 /// Puts each process into its group, and checks that all are in the sessions and groups of the image. The root stays
 /// where it is, and so do the processes that were in its group.
 pub(super) fn join(family: &mut Family<'_>) -> Result<(), RestoreError> {
-    if family.plan.is_empty() {
-        return Ok(());
-    }
     let relations = relations::of_images(family.images);
     let Some(&root) = relations.first() else { return Ok(()) };
     let joins = |one: &Relation| one.sid != one.pid && (one.pgid, one.sid) != (root.pgid, root.sid);

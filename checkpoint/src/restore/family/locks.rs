@@ -59,7 +59,8 @@ fn take(tracee: &mut Tracee, fd: i32, file: &OpenFile, lock: &LockImage) -> Resu
         LockKind::Unknown { .. } => return Err(RestoreError::Unfit(lock.name())),
     };
     let pid = tracee.pid();
-    let name = || format!("{} on {} (fd {fd} of process {pid})", lock.name(), lossy(&file.link));
+    let link = String::from_utf8_lossy(&file.link);
+    let name = || format!("{} on {link} (fd {fd} of process {pid})", lock.name());
     match tracee.must(0, "taking a lock", nr, args) {
         Ok(_) => Ok(()),
         Err(TraceeError::Inside { errno: Errno::EAGAIN | Errno::EACCES, .. }) => {
@@ -99,10 +100,6 @@ fn holder(file: &OpenFile) -> String {
     }
 }
 
-fn lossy(link: &[u8]) -> String {
-    String::from_utf8_lossy(link).into_owned()
-}
-
 /// Sets the processes that get the signals of open files. Files with O_ASYNC then begin to send signals.
 pub(super) fn set_owners(images: &[ProcessImage], tracees: &mut [Tracee]) -> Result<(), RestoreError> {
     for (who, image) in images.iter().enumerate() {
@@ -123,26 +120,22 @@ pub(super) fn set_owners(images: &[ProcessImage], tracees: &mut [Tracee]) -> Res
 
 fn set_owner(tracee: &mut Tracee, fd: i32, file: &OpenFile, root: &ProcessImage) -> Result<(), RestoreError> {
     let (kind, mut id, signal) = file.owner;
-    let mut control = |operation: &'static str, command: i32, argument: u64| {
+    let control = |tracee: &mut Tracee, operation: &'static str, command: i32, argument: u64| {
         tracee.must(0, operation, libc::SYS_fcntl, [fd as u64, command as u64, argument, 0, 0, 0])
     };
     if signal != 0 {
-        control("F_SETSIG", F_SETSIG, signal as u64)?;
+        control(tracee, "F_SETSIG", F_SETSIG, signal as u64)?;
     }
     if id != 0 {
         if kind == OWNER_PGRP && id == root.pgid {
             // The root is in the group of the program that restores it.
             id = getpgid(Some(Pid::from_raw(root.pid))).map_or(id, Pid::as_raw);
         }
-        let mut bytes = kind.to_le_bytes().to_vec();
-        bytes.extend_from_slice(&id.to_le_bytes());
-        let at = put_bytes(tracee, &bytes)?;
-        let args = [fd as u64, F_SETOWN_EX as u64, at, 0, 0, 0];
-        tracee.must(0, "F_SETOWN_EX", libc::SYS_fcntl, args)?;
+        let at = put_bytes(tracee, &[kind.to_le_bytes(), id.to_le_bytes()].concat())?;
+        control(tracee, "F_SETOWN_EX", F_SETOWN_EX, at)?;
     }
     if file.flags as i32 & libc::O_ASYNC != 0 {
-        let args = [fd as u64, libc::F_SETFL as u64, file.flags.into(), 0, 0, 0];
-        tracee.must(0, "O_ASYNC", libc::SYS_fcntl, args)?;
+        control(tracee, "O_ASYNC", libc::F_SETFL, file.flags.into())?;
     }
     Ok(())
 }

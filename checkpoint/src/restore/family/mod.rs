@@ -51,26 +51,10 @@ pub trait Hooks: FileSource {
     ) -> Result<(), RestoreError>;
 
     /// Tells that a process has made this session. The process' other children come next.
-    fn session_made(&mut self, session: i32, leader: &mut Tracee) -> Result<(), RestoreError> {
-        let _ = (session, leader);
-        Ok(())
-    }
-
-    /// Does work on a process whose memory is there, before the rest of its state.
-    fn before_finish(
-        &mut self,
-        who: usize,
-        images: &[ProcessImage],
-        tracee: &mut Tracee,
-    ) -> Result<(), RestoreError> {
-        let _ = (who, images, tracee);
-        Ok(())
-    }
+    fn session_made(&mut self, session: i32, leader: &mut Tracee) -> Result<(), RestoreError>;
 
     /// Tells that all processes have what is theirs alone. References to other processes come next.
-    fn all_are_filled(&mut self) -> Result<(), RestoreError> {
-        Ok(())
-    }
+    fn all_are_filled(&mut self) -> Result<(), RestoreError>;
 }
 
 /// One process of the family.
@@ -90,12 +74,6 @@ pub(super) enum Memory {
     Anothers,
     /// The memory of the process that created this one. Both go on sharing it.
     Shared,
-}
-
-impl Member {
-    pub fn born(tracee: Tracee, memory: Memory) -> Member {
-        Member { tracee, filled: None, born: Some(memory) }
-    }
 }
 
 /// The processes of an image while they are restored. Dropped, all of them are ended.
@@ -121,8 +99,11 @@ impl<'a> Family<'a> {
         root: Tracee,
         options: [RebuildOptions; 2],
     ) -> Result<Family<'a>, RestoreError> {
-        let mut family = Family::new(images, vec![root], options);
-        family.plan = ForkPlan::plan(images);
+        let mut members = vec![Some(Member { tracee: root, filled: None, born: None })];
+        members.resize_with(images.len(), || None);
+        let places = images.iter().zip(0..).map(|(image, at)| (image.pid, at)).collect();
+        let plan = ForkPlan::plan(images);
+        let mut family = Family { images, options, members, ready: Vec::new(), plan, places };
         let avoid: Vec<(u64, u64)> =
             images.iter().flat_map(|image| &image.mm.vmas).map(|vma| (vma.start, vma.end)).collect();
         if let Some(Some(root)) = family.members.first_mut() {
@@ -138,14 +119,6 @@ impl<'a> Family<'a> {
             root.tracee.must_all(0, &[default])?;
         }
         Ok(family)
-    }
-
-    fn new(images: &'a [ProcessImage], tracees: Vec<Tracee>, options: [RebuildOptions; 2]) -> Family<'a> {
-        let mut members: Vec<Option<Member>> =
-            tracees.into_iter().map(|tracee| Some(Member { tracee, filled: None, born: None })).collect();
-        members.resize_with(images.len(), || None);
-        let places = images.iter().zip(0..).map(|(image, at)| (image.pid, at)).collect();
-        Family { images, options, members, ready: Vec::new(), plan: ForkPlan::default(), places }
     }
 
     /// Unbinds the root's end from that of the thread that made it. The root still ends with its tracer.
@@ -170,11 +143,9 @@ impl<'a> Family<'a> {
             self.create_children(who, hooks)?;
         }
         groups::join(self)?;
-        if !self.plan.is_empty() {
-            let mut tracees: Vec<&mut Tracee> =
-                self.members.iter_mut().flatten().map(|member| &mut member.tracee).collect();
-            terminals::set_foreground(self.images, &mut tracees)?;
-        }
+        let mut tracees: Vec<&mut Tracee> =
+            self.members.iter_mut().flatten().map(|member| &mut member.tracee).collect();
+        terminals::set_foreground(self.images, &mut tracees)?;
         self.end_the_ended()
     }
 
@@ -196,7 +167,7 @@ impl<'a> Family<'a> {
         }
         let mut rebuild = match (parent, member.born) {
             (Some(parent), Some(Memory::Parents)) => {
-                Rebuild::begin_child(&mut member.tracee, image, parent, hooks, options)?
+                Rebuild::begin_forked(&mut member.tracee, image, &parent.mm, Some(parent), hooks, options)?
             }
             (_, Some(Memory::Shared)) => Rebuild::begin_sharing(&mut member.tracee, image, options)?,
             _ => Rebuild::begin(&mut member.tracee, image, hooks, options)?,
@@ -221,22 +192,18 @@ impl<'a> Family<'a> {
         };
         rebuild.end_of_contents()?;
         rebuild.make_threads()?;
-        member.filled = Some(rebuild.set_aside());
+        member.filled = Some(rebuild.filled);
         Ok(next)
     }
 
     /// Rebuilds the rest of all processes. They stand ready for their release, in the images' order.
     pub fn finish(&mut self, hooks: &mut dyn Hooks) -> Result<(), RestoreError> {
-        let born = !self.plan.is_empty();
-        if born {
-            reports::stop_again(self)?;
-        }
+        reports::stop_again(self)?;
         for (who, image) in self.images.iter().enumerate().rev() {
             let options = self.options[usize::from(who > 0)];
             let member = self.members[who].as_mut().ok_or_else(|| not_made(image))?;
             let filled = member.filled.take().ok_or_else(|| not_made(image))?;
-            hooks.before_finish(who, self.images, &mut member.tracee)?;
-            Rebuild::take_up(&mut member.tracee, image, options, filled).complete()?;
+            Rebuild { tracee: &mut member.tracee, image, options, filled }.complete()?;
         }
         self.ready = std::mem::take(&mut self.members).into_iter().flatten().map(|one| one.tracee).collect();
         hooks.all_are_filled()?;
@@ -249,7 +216,7 @@ impl<'a> Family<'a> {
         {
             let options = self.options[usize::from(who > 0)];
             // The other processes stand stopped already.
-            let stop = options.stop && (who == 0 || !born);
+            let stop = options.stop && who == 0;
             seal(tracee, image, RebuildOptions { stop, ..options }, registers)?;
         }
         Ok(())

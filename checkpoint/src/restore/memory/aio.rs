@@ -14,7 +14,7 @@ pub fn check(mm: &MmImage) -> Result<(), RestoreError> {
     let rings = mm.vmas.iter().filter(|vma| matches!(vma.backing, Backing::Aio { .. }));
     match fit && rings.into_iter().all(|vma| vma.shared && Ring::of(vma).is_some()) {
         true => Ok(()),
-        false => Err(RestoreError::Unfit("the image is not consistent: an asynchronous I/O context".into())),
+        false => Err(RestoreError::inconsistent("an asynchronous I/O context")),
     }
 }
 

@@ -5,7 +5,7 @@
 
 use super::mappings::{self, Contents};
 use super::pkeys::Keys;
-use crate::image::inherited::{Kept, kept, without};
+use crate::image::inherited::{Kept, without};
 use crate::image::{Backing, MmImage, ProcessImage, Vma};
 use crate::ranges::Ranges;
 use crate::restore::{FileSource, RestoreError};
@@ -23,17 +23,6 @@ pub struct Inherited {
     told: bool,
     /// The parent had only a part of its memory at the fork.
     pub is_partial: bool,
-}
-
-/// Unmaps what `tracee`, a fresh child with its parent's memory, does not keep. Gives the parts that it keeps, and the
-/// kernel's own mappings.
-pub fn empty(
-    tracee: &mut Tracee,
-    image: &ProcessImage,
-    parent: &MmImage,
-) -> Result<(Vec<Kept>, Vec<Vma>), RestoreError> {
-    let kept = kept(parent, &image.mm);
-    unmap_others(tracee, &kept).map(|special| (kept, special))
 }
 
 /// Makes the mappings that the child has besides the kept parts.
@@ -73,8 +62,7 @@ pub fn unmap_others(tracee: &mut Tracee, kept: &[Kept]) -> Result<Vec<Vma>, Rest
 
 /// The parent's own pages in the kept parts, without those of a file behind them.
 fn present(tracee: &Tracee, image: &ProcessImage, kept: &[Kept]) -> Result<Ranges, RestoreError> {
-    let failed = |source| RestoreError::File { what: "reading pagemap".into(), source };
-    let mut scanner = Scanner::open(tracee.pid()).map_err(failed)?;
+    let mut scanner = Scanner::open(tracee.pid()).map_err(RestoreError::pagemap)?;
     let mut stale = Ranges::default();
     for part in kept {
         let at = image.mm.vmas.partition_point(|vma| vma.end <= part.start);
@@ -82,9 +70,7 @@ fn present(tracee: &Tracee, image: &ProcessImage, kept: &[Kept]) -> Result<Range
             continue;
         }
         let of_file = image.mm.vmas.get(at).is_some_and(|vma| matches!(vma.backing, Backing::File(_)));
-        let found = scanner
-            .occupied(part.start, part.end, of_file)
-            .map_err(|errno| RestoreError::file("reading pagemap", errno))?;
+        let found = scanner.occupied(part.start, part.end, of_file).map_err(RestoreError::pagemap)?;
         for region in found {
             let skipped = if of_file { IS_FILE } else { IS_PFNZERO };
             if region.categories & skipped == 0 {
@@ -107,8 +93,7 @@ impl Inherited {
             }
         }
         if end.is_none_or(|end| at < end) {
-            let what = "the image is not consistent: pages are said to be the parent's that cannot be";
-            return Err(RestoreError::Unfit(what.into()));
+            return Err(RestoreError::inconsistent("pages are said to be the parent's that cannot be"));
         }
         self.stale.remove(addr, addr + len);
         Ok(())

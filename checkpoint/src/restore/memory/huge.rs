@@ -6,6 +6,7 @@
 use crate::image::inherited::{kept, without};
 use crate::image::objects::{ObjectImage, ObjectKey, ObjectKind, SYSV};
 use crate::image::{Backing, HUGE_PAGE_SHIFTS, PAGE_SHIFT, ProcessImage, Vma, VmaFlags};
+use crate::ranges::Ranges;
 use crate::restore::RestoreError;
 use linux::huge_pages::{available, size_flag};
 use nix::errno::Errno;
@@ -13,7 +14,7 @@ use std::collections::BTreeMap;
 
 /// The error for an image that contradicts itself about the sizes of its pages.
 pub fn inconsistent() -> RestoreError {
-    RestoreError::Unfit("the image is not consistent: the size of its pages".into())
+    RestoreError::inconsistent("the size of its pages")
 }
 
 /// Fails if a mapping, of huge pages or not, contradicts itself about the size of its pages.
@@ -87,7 +88,7 @@ pub fn check_room(images: &[ProcessImage]) -> Result<(), RestoreError> {
 
 /// Number of pages of this size that the mappings have reserved.
 fn reserved(images: &[ProcessImage], page_shift: u8) -> u64 {
-    let mut objects: BTreeMap<ObjectKey, Vec<(u64, u64)>> = BTreeMap::new();
+    let mut objects: BTreeMap<ObjectKey, Ranges> = BTreeMap::new();
     let mut bytes = 0u64;
     for image in images.iter().filter(|image| image.shares.memory == 0) {
         let parent = images.iter().find(|parent| parent.pid == image.ppid);
@@ -101,7 +102,7 @@ fn reserved(images: &[ProcessImage], page_shift: u8) -> u64 {
                     // A System V segment may still exist, with its pages.
                     if key.0 != SYSV {
                         let end = offset.saturating_add(vma.end - vma.start);
-                        objects.entry(key).or_default().push((offset, end));
+                        objects.entry(key).or_default().add(offset, end);
                     }
                 }
                 _ => {
@@ -111,18 +112,8 @@ fn reserved(images: &[ProcessImage], page_shift: u8) -> u64 {
             }
         }
     }
-    objects.into_values().fold(bytes, |sum, ranges| sum.saturating_add(covered(ranges))) >> page_shift
-}
-
-/// Total length that the ranges cover.
-fn covered(mut ranges: Vec<(u64, u64)>) -> u64 {
-    ranges.sort_unstable();
-    let (mut sum, mut at) = (0u64, 0);
-    for (start, end) in ranges {
-        sum = sum.saturating_add(end.saturating_sub(start.max(at)));
-        at = at.max(end);
-    }
-    sum
+    let shared = objects.into_values().flatten();
+    shared.fold(bytes, |sum, (start, end)| sum.saturating_add(end - start)) >> page_shift
 }
 
 #[cfg(test)]
@@ -148,12 +139,5 @@ mod tests {
         assert!(check(&huge(0x4000_0000, 1, object(0x20_0000), true)).is_ok());
         assert!(check(&huge(0x4000_0000, 1, object(0x1000), true)).is_err());
         assert!(check(&huge(0x4000_0000, 1, Backing::SharedAnon { id: 1, offset: 0 }, true)).is_err());
-    }
-
-    #[test]
-    fn what_is_covered_once() {
-        assert_eq!(covered(vec![(4, 6), (0, 2), (1, 3), (5, 6)]), 5);
-        assert_eq!(covered(vec![(0, u64::MAX), (1, u64::MAX)]), u64::MAX);
-        assert_eq!(covered(Vec::new()), 0);
     }
 }

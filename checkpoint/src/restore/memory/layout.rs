@@ -3,7 +3,7 @@
 use crate::image::{Backing, FsImage, ProcessImage, Vma};
 use crate::ranges::to_unmap;
 use crate::restore::RestoreError;
-use crate::restore::descriptors::inside::open_inside;
+use crate::restore::descriptors::inside::{open_inside, path_to_own};
 use crate::restore::descriptors::nameless;
 use crate::tracee::{Call, Tracee, TraceeError};
 use nix::fcntl::OFlag;
@@ -11,15 +11,13 @@ use nix::sys::stat::Mode;
 use std::fs;
 use std::os::fd::{AsRawFd, OwnedFd};
 
-/// Unmaps everything but the stub and the kernel's own mappings, which it returns.
-pub fn empty(tracee: &mut Tracee) -> Result<Vec<Vma>, RestoreError> {
-    empty_but(tracee, &[])
-}
-
-/// Like [`empty`], but also leaves `kept` (starts and ends, in rising order).
+/// Unmaps everything but the stub, `kept` (starts and ends, in rising order), and the kernel's own mappings, which it
+/// returns.
 pub fn empty_but(tracee: &mut Tracee, kept: &[(u64, u64)]) -> Result<Vec<Vma>, RestoreError> {
+    let no_stub = || RestoreError::Unfit("there is no stub in the task".into());
     let (stub, stub_len) = tracee.stub_range().ok_or_else(no_stub)?;
-    let maps = parsed_maps(tracee.pid())?;
+    let text = linux::proc::read(tracee.pid(), "maps");
+    let maps = linux::proc::maps::parse(&text.map_err(|source| RestoreError::file("reading maps", source))?);
     // The vDSO, its data, vsyscall.
     let special = maps.iter().filter(|vma| is_special(vma)).map(|vma| (vma.start, vma.end));
     let mut stays: Vec<(u64, u64)> = kept.iter().copied().chain(special).collect();
@@ -32,19 +30,9 @@ pub fn empty_but(tracee: &mut Tracee, kept: &[(u64, u64)]) -> Result<Vec<Vma>, R
     Ok(maps.into_iter().filter(is_special).collect())
 }
 
-fn parsed_maps(pid: i32) -> Result<Vec<Vma>, RestoreError> {
-    linux::proc::read(pid, "maps")
-        .map(|text| linux::proc::maps::parse(&text))
-        .map_err(|source| RestoreError::File { what: "reading maps".into(), source })
-}
-
 /// Whether a mapping is the kernel's own.
 pub fn is_special(vma: &Vma) -> bool {
     matches!(vma.backing, Backing::Vdso | Backing::Vvar | Backing::Vsyscall)
-}
-
-pub fn no_stub() -> RestoreError {
-    RestoreError::Unfit("there is no stub in the task".into())
 }
 
 /// Place of a task's program.
@@ -147,8 +135,7 @@ impl Directories {
             let name = || format!("making the removed directory {}", String::from_utf8_lossy(&fs.cwd));
             let made = nameless::removed_directory(&fs.cwd, Mode::S_IRWXU, OFlag::O_PATH)
                 .map_err(|errno| RestoreError::file(name(), errno))?;
-            let ours = format!("/proc/{}/fd/{}", std::process::id(), made.as_raw_fd());
-            calls.push(enter(ours.as_bytes()));
+            calls.push(enter(&path_to_own(made.as_raw_fd())));
             removed = Some(made);
         } else if !fs.cwd.is_empty() && linux::proc::link(tid, "cwd").unwrap_or_default() != fs.cwd {
             calls.push(enter(&fs.cwd));

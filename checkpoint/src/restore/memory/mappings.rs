@@ -3,6 +3,7 @@
 //! A mapping is made with its final protection at once. Memory that cannot be written through process_vm_writev(2) is
 //! written through `/proc/PID/mem`, which the kernel allows a tracer for private memory of any protection.
 
+use super::layout::is_special;
 use super::objects::Source;
 use super::pkeys::Keys;
 use super::{aio, huge};
@@ -350,11 +351,9 @@ impl Contents {
             if !vma.is_huge() && !matches!(vma.backing, Backing::File(_) | Backing::Object { .. }) {
                 continue;
             }
-            let (mut at, end) = (addr.max(vma.start), (addr + len).min(vma.end));
-            while at < end {
-                let n = (end - at).min(ZEROS);
-                self.data(tracee, at, &vec![0; n as usize])?;
-                at += n;
+            let end = (addr + len).min(vma.end);
+            for at in (addr.max(vma.start)..end).step_by(ZEROS as usize) {
+                self.data(tracee, at, &vec![0; (end - at).min(ZEROS) as usize])?;
             }
         }
         Ok(())
@@ -374,10 +373,7 @@ impl Contents {
                 plan.push(&run[0], Call::must("madvise for", libc::SYS_madvise, args));
             }
         }
-        for vma in &self.vmas {
-            if matches!(vma.backing, Backing::Vdso | Backing::Vvar | Backing::Vsyscall) {
-                continue;
-            }
+        for vma in self.vmas.iter().filter(|vma| !is_special(vma)) {
             let length = vma.end - vma.start;
             if is_placed_late(vma) {
                 plan.push(vma, self.keys.protect(vma));
@@ -401,10 +397,7 @@ impl Contents {
             }
         }
         // Seals come last: nothing can be done to sealed mappings (mseal(2)).
-        for vma in self.vmas.iter().filter(|vma| vma.flags.contains(VmaFlags::SEALED)) {
-            if matches!(vma.backing, Backing::Vdso | Backing::Vvar | Backing::Vsyscall) {
-                continue;
-            }
+        for vma in self.vmas.iter().filter(|vma| vma.flags.contains(VmaFlags::SEALED) && !is_special(vma)) {
             let args = [vma.start, vma.end - vma.start, 0, 0, 0, 0];
             plan.push(vma, Call::must("sealing", libc::SYS_mseal, args));
         }
@@ -416,10 +409,7 @@ impl Contents {
 
 /// Runs of mappings that have a flag and no gap between them.
 fn runs(vmas: &[Vma], flag: VmaFlags) -> impl Iterator<Item = &[Vma]> {
-    let has = move |vma: &Vma| {
-        let special = matches!(vma.backing, Backing::Vdso | Backing::Vvar | Backing::Vsyscall);
-        !special && vma.flags.contains(flag)
-    };
+    let has = move |vma: &Vma| !is_special(vma) && vma.flags.contains(flag);
     let runs = vmas.chunk_by(move |one, next| has(one) && has(next) && one.end == next.start);
     runs.filter(move |run| has(&run[0]))
 }

@@ -214,8 +214,7 @@ impl Missing {
         witness: Witness,
     ) -> Result<Missing, RestoreError> {
         let failed = |errno| RestoreError::file("userfaultfd", errno);
-        let faults = userfaultfd_of(tracee)?;
-        let faults = Faults::with(faults).map_err(failed)?;
+        let faults = Faults::with(userfaultfd_of(tracee)?).map_err(failed)?;
         let concerned = |vma: &&Vma| pages.parts(vma.start, vma.end).next().is_some();
         for vma in vmas.iter().filter(concerned) {
             let registered = faults.register(vma.start, vma.end);
@@ -415,12 +414,10 @@ fn filled<'a>(
     registered: impl Iterator<Item = &'a Vma>,
     pages: &PageSet,
 ) -> Result<Vec<(u64, u64)>, RestoreError> {
-    let mut scanner =
-        Scanner::open(pid).map_err(|source| RestoreError::File { what: "reading pagemap".into(), source })?;
+    let mut scanner = Scanner::open(pid).map_err(RestoreError::pagemap)?;
     let mut filled = Vec::new();
     for vma in registered {
-        let there = scanner.occupied(vma.start, vma.end, false);
-        let there = there.map_err(|errno| RestoreError::file("reading pagemap", errno))?;
+        let there = scanner.occupied(vma.start, vma.end, false).map_err(RestoreError::pagemap)?;
         filled.extend(there.iter().flat_map(|region| pages.parts(region.start, region.end)));
     }
     Ok(filled)
@@ -441,7 +438,7 @@ fn drop_registered(
             }
         };
         let started = std::thread::Builder::new().spawn_scoped(scope, read_events);
-        started.map_err(|source| RestoreError::File { what: "starting a thread".into(), source })?;
+        started.map_err(|source| RestoreError::file("starting a thread", source))?;
         mappings::drop_pages(tracee, ranges)
     })
 }

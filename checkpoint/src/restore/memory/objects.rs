@@ -99,14 +99,13 @@ impl Objects {
         if !stream.next_is_object()? {
             return Ok(objects);
         }
-        let unfit = |what: &str| RestoreError::Unfit(format!("the image is not consistent: {what}"));
         let mut current: Option<Made> = None;
         loop {
             match stream.next()? {
                 Item::Object(image) => {
                     objects.keep(current.take())?;
                     if objects.made.contains_key(&image.key) {
-                        return Err(unfit("two objects have one name"));
+                        return Err(RestoreError::inconsistent("two objects have one name"));
                     }
                     let made = Made::of(*image, give)?;
                     if let (ObjectKind::SysV { removed, .. }, Storage::Segment(Some(_))) =
@@ -117,20 +116,20 @@ impl Objects {
                     }
                     current = Some(made);
                 }
-                Item::Data { addr, bytes } => match &current {
-                    Some(made) => {
-                        take(bytes.len() as u64).map_err(|full| RestoreError::Unfit(full.to_string()))?;
-                        made.write(addr, bytes)?;
-                    }
-                    None => return Err(unfit("contents without an object")),
-                },
+                Item::Data { addr, bytes } => {
+                    let made = current
+                        .as_ref()
+                        .ok_or_else(|| RestoreError::inconsistent("contents without an object"))?;
+                    take(bytes.len() as u64).map_err(|full| RestoreError::Unfit(full.to_string()))?;
+                    made.write(addr, bytes)?;
+                }
                 Item::Zero { addr, len } => {
                     if let Some(made) = &current {
                         made.zero(addr, len)?;
                     }
                 }
                 Item::Process(0) => break,
-                _ => return Err(unfit("the memory of its first process is missing")),
+                _ => return Err(RestoreError::inconsistent("the memory of its first process is missing")),
             }
         }
         objects.keep(current)?;
@@ -207,15 +206,12 @@ impl Objects {
     pub fn seal(self) -> Result<Cleanup, RestoreError> {
         for made in self.made.values() {
             let failed = |errno| RestoreError::file(format!("sealing {}", made.image.name()), errno);
-            match (&made.image.kind, &made.what) {
-                (ObjectKind::Memfd { seals, .. }, Storage::File(file)) if *seals != 0 => {
-                    let has = fcntl(file, FcntlArg::F_GET_SEALS).map_err(failed)?;
-                    if has != *seals as i32 {
-                        let seals = SealFlag::from_bits_retain(*seals as i32);
-                        fcntl(file, FcntlArg::F_ADD_SEALS(seals)).map_err(failed)?;
-                    }
-                }
-                _ => {}
+            if let (ObjectKind::Memfd { seals, .. }, Storage::File(file)) = (&made.image.kind, &made.what)
+                && *seals != 0
+                && fcntl(file, FcntlArg::F_GET_SEALS).map_err(failed)? != *seals as i32
+            {
+                let seals = SealFlag::from_bits_retain(*seals as i32);
+                fcntl(file, FcntlArg::F_ADD_SEALS(seals)).map_err(failed)?;
             }
         }
         Ok(self.staying)
@@ -225,7 +221,7 @@ impl Objects {
 impl Made {
     fn of(image: ObjectImage, give: &mut FileProvider<'_>) -> Result<Made, RestoreError> {
         if i64::try_from(image.size).is_err() {
-            return Err(RestoreError::Unfit("the image is not consistent: an object's length".into()));
+            return Err(RestoreError::inconsistent("an object's length"));
         }
         huge::check_object(&image)?;
         let failed = |source| failed(&image, "making", source);
@@ -268,7 +264,7 @@ impl Made {
         let inside = self.image.room().saturating_sub(offset).min(bytes.len() as u64) as usize;
         let (bytes, beyond) = bytes.split_at(inside);
         if beyond.len() >= 4096 {
-            return Err(RestoreError::Unfit(BEHIND.into()));
+            return Err(RestoreError::inconsistent(BEHIND));
         }
         let written = match &self.what {
             Storage::File(file) if self.image.is_huge() => {
@@ -291,7 +287,7 @@ impl Made {
             return Ok(());
         }
         if offset.checked_add(length).is_none_or(|end| end > self.image.room()) {
-            return Err(RestoreError::Unfit(BEHIND.into()));
+            return Err(RestoreError::inconsistent(BEHIND));
         }
         let made = match &self.what {
             Storage::File(file) => {
@@ -348,10 +344,10 @@ impl Made {
 }
 
 /// The error for contents for which an object has no room.
-const BEHIND: &str = "the image is not consistent: contents behind an object's end";
+const BEHIND: &str = "contents behind an object's end";
 
 fn failed(image: &ObjectImage, doing: &str, source: std::io::Error) -> RestoreError {
-    let error = RestoreError::File { what: format!("{doing} {}", image.name()), source };
+    let error = RestoreError::file(format!("{doing} {}", image.name()), source);
     match image.is_huge() {
         true => huge::why(error, image.page_shift, 0),
         false => error,

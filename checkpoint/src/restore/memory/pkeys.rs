@@ -41,7 +41,7 @@ pub fn are_here(cpu: &CpuImage) -> bool {
 /// Fails if the image uses protection keys, and this CPU (`here`) has none.
 pub fn check(mm: &MmImage, here: &CpuImage) -> Result<(), RestoreError> {
     if mm.vmas.iter().any(|vma| vma.pkey >= KEYS) {
-        return Err(RestoreError::Unfit("the image is not consistent: a protection key".into()));
+        return Err(RestoreError::inconsistent("a protection key"));
     }
     let uses = mm.pkeys & !1 != 0 || mm.vmas.iter().any(|vma| vma.pkey != 0);
     if uses && !are_here(here) {

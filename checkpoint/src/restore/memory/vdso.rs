@@ -18,7 +18,7 @@ use crate::image::inherited::outside;
 use crate::image::{Backing, ProcessImage, Vma};
 use crate::patches::forget_additions;
 use crate::patches::vdso_copy::{mark_copy, patched};
-use crate::restore::RestoreError;
+use crate::restore::{RebuildOptions, RestoreError};
 use crate::tracee::{Call, Tracee};
 use linux::mapping::PAGE;
 use linux::proc::elf::functions;
@@ -105,13 +105,16 @@ pub fn place_ahead(tracee: &mut Tracee, here: &[Vma], wanted: &[Vma]) -> Result<
     if here.shape() == wanted.shape() { move_to(tracee, &here, wanted.start()) } else { Ok(()) }
 }
 
-/// Puts the vDSO in its place. `here`: the kernel's own mappings in the task. `copies`: the image may have the vDSO of another kernel.
+/// Puts the vDSO in its place, if the options say so. `here`: the kernel's own mappings in the task.
 pub fn place(
     tracee: &mut Tracee,
     here: &[Vma],
     image: &ProcessImage,
-    copies: bool,
+    options: RebuildOptions,
 ) -> Result<(), RestoreError> {
+    if !options.place_vdso {
+        return Ok(());
+    }
     let (Some(was), Some(here)) = (Place::of(&image.mm.vmas), Place::of(here)) else { return Ok(()) };
     let code = read(tracee, here.code)?;
     if fits(&was, &here, image, &code) {
@@ -120,11 +123,11 @@ pub fn place(
         return Ok(());
     }
     let other = "the vDSO of this kernel is another one than that of the kernel the process was on";
-    if !copies || image.mm.vdso.is_empty() {
+    if !options.copies_vdso || image.mm.vdso.is_empty() {
         return Err(unfit(other));
     }
     if image.mm.vdso.len() as u64 != was.code.1 - was.code.0 || was.code.0 % PAGE != 0 {
-        return Err(unfit("the image is not consistent: its vDSO has not the size of its mapping"));
+        return Err(RestoreError::inconsistent("its vDSO has not the size of its mapping"));
     }
     if let Some(thread) = standing_in(image, was.code) {
         return Err(unfit(format!("{other}, and thread {thread} stands in it: save it once more")));
@@ -166,12 +169,8 @@ fn fits(was: &Place, here: &Place, image: &ProcessImage, code: &[u8]) -> bool {
 /// A thread that is in the middle of the vDSO's code, or in a signal handler that has interrupted that.
 fn standing_in(image: &ProcessImage, (start, end): (u64, u64)) -> Option<i32> {
     let inside = |regs: &[u64]| regs.get(RIP).is_some_and(|rip| (start..end).contains(rip));
-    image
-        .threads
-        .iter()
-        .find(|thread| inside(&thread.regs))
-        .map(|thread| thread.tid)
-        .or(image.supplement.above_vdso)
+    let thread = image.threads.iter().find(|thread| inside(&thread.regs));
+    thread.map(|thread| thread.tid).or(image.supplement.above_vdso)
 }
 
 fn read(tracee: &Tracee, (start, end): (u64, u64)) -> Result<Vec<u8>, RestoreError> {

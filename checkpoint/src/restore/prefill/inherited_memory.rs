@@ -4,14 +4,14 @@
 //! of the time that the pages would take, and they stay in common. The fork is made in the freeze ([`InheritedMemory`]), or before the
 //! child's first round ([`Prefill::for_fork`]).
 
-use super::told_mappings::{is_plain, is_private, kept_of, memory_of, told, wants_huge_pages};
+use super::told_mappings::{is_plain, is_private, kept_of, memory_of, told, unmap, wants_huge_pages};
 use super::{PAGE, Prefill, Shared};
 use crate::dump::parents::{Frames, PageOwner};
 use crate::image::inherited::{outside, piece};
 use crate::image::{MmImage, ProcessImage, Vma};
 use crate::ranges::{Ranges, without};
 use crate::restore::RestoreError;
-use crate::tracee::{Call, Tracee};
+use crate::tracee::Tracee;
 use linux::proc::status::Status;
 use std::borrow::Cow;
 
@@ -36,17 +36,19 @@ impl Prefill {
             return Ok(None);
         }
         self.drop_stale(tracee)?;
-        let vmas: Vec<Vma> =
-            self.vmas.iter().filter(|vma| is_private(vma) && vma.pkey == 0).cloned().collect();
         // The task may have an older version of a page that is kept aside.
         let aside: Vec<(u64, u64)> = self.aside.keys().map(|&at| (at, at + PAGE)).collect();
-        Ok(Some(InheritedMemory(memory_of(&outside(&vmas, &aside)))))
+        Ok(Some(InheritedMemory(memory_of(&outside(&self.private(), &aside)))))
+    }
+
+    /// The task's mappings of the kind that any child can keep.
+    fn private(&self) -> Vec<Vma> {
+        self.vmas.iter().filter(|vma| is_private(vma) && vma.pkey == 0).cloned().collect()
     }
 
     /// The parts of the task's mappings that a child with these mappings can keep.
     fn inheritable(&self, vmas: &[Vma]) -> Vec<Vma> {
-        let own: Vec<Vma> =
-            self.vmas.iter().filter(|vma| is_private(vma) && vma.pkey == 0).cloned().collect();
+        let own = self.private();
         let wanted: Vec<Vma> = told(vmas).map(Cow::into_owned).collect();
         let around = |at: u64| &own[own.partition_point(|vma| vma.end <= at)];
         kept_of(&own, &wanted).iter().map(|part| piece(around(part.start), part.start, part.end)).collect()
@@ -66,11 +68,7 @@ impl Prefill {
         let vmas = self.inheritable(vmas);
         let range = |vma: &Vma| (vma.start, vma.end);
         let kept: Vec<(u64, u64)> = vmas.iter().map(range).collect();
-        let others = outside(&self.vmas, &kept);
-        fork.must_all(
-            0,
-            &others.iter().map(|vma| Call::unmapping((vma.start, vma.end))).collect::<Vec<Call>>(),
-        )?;
+        unmap(fork, &outside(&self.vmas, &kept))?;
         let untouched = vmas.iter().filter(|vma| wants_huge_pages(vma)).map(range).collect();
         Ok(Prefill {
             vmas,

@@ -20,14 +20,14 @@ mod writer;
 
 pub use inherited_memory::{InheritedMemory, WORTH_A_FORK, keep_common};
 
-use super::super::ranges::Ranges;
-use super::memory::layout;
 use super::memory::mappings::{self, Contents};
 use super::memory::pkeys::{self, Keys};
-use super::{FileSource, RestoreError};
+use super::memory::{cow, layout, vdso};
+use super::{FileSource, RebuildOptions, RestoreError};
 use crate::image::inherited::{Kept, outside};
-use crate::image::{Backing, MmImage, Vma};
+use crate::image::{Backing, MmImage, ProcessImage, Vma};
 use crate::live::mapping_kind::{Kind, kind};
+use crate::ranges::{Ranges, without};
 use crate::tracee::{Call, Tracee};
 use linux::mapping::PAGE;
 use linux::pagemap_scan::{IS_FILE, Part, Scanner};
@@ -38,8 +38,8 @@ use std::collections::BTreeMap;
 use std::os::unix::fs::FileExt;
 use std::sync::Arc;
 use told_mappings::{
-    Mapped, end_of, has, is_plain, is_same_memory, kept_of, map, memory_of, of_file, protecting, told,
-    wants_huge_pages, without_lost,
+    Mapped, end_of, has, is_plain, is_same_memory, kept_of, map, of_file, protecting, told, unmap,
+    wants_huge_pages,
 };
 use writer::{Before, Piece, Refused, Writer, write_parts};
 
@@ -159,7 +159,7 @@ impl Prefill {
             }
             self.registered.add(vma.start, vma.end);
             let hot: Vec<(u64, u64)> = self.hot.parts(vma.start, vma.end).collect();
-            for (mut at, end) in super::super::ranges::without((vma.start, vma.end), &hot) {
+            for (mut at, end) in without((vma.start, vma.end), &hot) {
                 while let Ok((_, until)) = scanner.arm_all(Part { start: at, end, own: false })
                     && until < end
                 {
@@ -194,9 +194,8 @@ impl Prefill {
     /// Unmaps all that was placed: the process runs another program, and nothing of it counts any more. The task stands
     /// in its stub.
     pub fn forget(&mut self, tracee: &mut Tracee) -> Result<(), RestoreError> {
-        let unmap = |vma: &Vma| Call::unmapping((vma.start, vma.end));
         if !self.vmas.is_empty() {
-            tracee.must_all(0, &self.vmas.iter().map(unmap).collect::<Vec<Call>>())?;
+            unmap(tracee, &self.vmas)?;
         }
         *self = Prefill { writer: self.writer.take(), arms: self.arms, ..Prefill::default() };
         Ok(())
@@ -223,7 +222,7 @@ impl Prefill {
         super::tasks::threads::unregister_rseq(tracee)?;
         let here =
             layout::empty_but(tracee, &self.vmas.iter().map(|vma| (vma.start, vma.end)).collect::<Vec<_>>())?;
-        super::memory::vdso::place_ahead(tracee, &here, &self.special)
+        vdso::place_ahead(tracee, &here, &self.special)
     }
 
     /// Whether the task has ended meanwhile.
@@ -267,17 +266,18 @@ impl Prefill {
         let taken = self.taken(tracee)?;
         let free = outside(&self.wanted, &taken);
         let kept = kept_of(&self.vmas, &free);
+        let covered: Vec<(u64, u64)> = kept.iter().map(|part| (part.start, part.end)).collect();
         self.save_unlike(&kept)?;
-        self.unmap_others(tracee, &kept)?;
+        let others = outside(&self.vmas, &covered);
+        unmap(tracee, &others)?;
+        others.iter().for_each(|vma| self.forget_registered(vma.start, vma.end));
         let protect = |part: &Kept| part.prot.map(|(prot, _)| protecting(part.start, part.end, prot));
         tracee.must_all(0, &kept.iter().filter_map(protect).collect::<Vec<Call>>())?;
-        let covered: Vec<(u64, u64)> = kept.iter().map(|part| (part.start, part.end)).collect();
         let Mapped { made, lost } = map(tracee, outside(&free, &covered), files)?;
-        self.vmas = without_lost(free, &lost);
+        self.vmas = outside(&free, &lost);
         self.fits = lost.is_empty();
         made.iter().for_each(|vma| self.register(vma));
-        self.place_saved(&made)?;
-        Ok(())
+        self.place_saved(&made)
     }
 
     /// Registers a new mapping, so that its pages are made with their contents.
@@ -303,17 +303,16 @@ impl Prefill {
     fn taken(&self, tracee: &Tracee) -> Result<Vec<(u64, u64)>, RestoreError> {
         let all = tracee.all_ranges()?;
         let ours: Vec<(u64, u64)> = self.vmas.iter().map(|vma| (vma.start, vma.end)).collect();
-        let of = |range: (u64, u64)| super::super::ranges::without(range, &ours);
+        let of = |range: (u64, u64)| without(range, &ours);
         Ok(all.into_iter().flat_map(of).collect())
     }
 
     /// Keeps aside the contents of mappings that have to be made anew with other flags.
     fn save_unlike(&mut self, kept: &[Kept]) -> Result<(), RestoreError> {
         let covered: Vec<(u64, u64)> = kept.iter().map(|part| (part.start, part.end)).collect();
-        let wanted = memory_of(&self.wanted);
         let mut lost: Vec<(u64, u64)> = Vec::new();
         for vma in outside(&self.vmas, &covered) {
-            let alike = wanted.vmas.iter().filter(|other| is_same_memory(&vma, other));
+            let alike = self.wanted.iter().filter(|other| is_same_memory(&vma, other));
             let common = alike.map(|other| (vma.start.max(other.start), vma.end.min(other.end)));
             lost.extend(common.filter(|(start, end)| start < end));
         }
@@ -321,29 +320,18 @@ impl Prefill {
         if lost.is_empty() {
             return Ok(());
         }
-        let failed = |source| RestoreError::File { what: "reading pagemap".into(), source };
-        let mut scanner = Scanner::open(writer.pid).map_err(failed)?;
+        let mut scanner = Scanner::open(writer.pid).map_err(RestoreError::pagemap)?;
         for (start, end) in lost {
-            let found = scanner.occupied(start, end, true);
-            let found = found.map_err(|errno| RestoreError::file("reading pagemap", errno))?;
+            let found = scanner.occupied(start, end, true).map_err(RestoreError::pagemap)?;
             for region in found.iter().filter(|region| region.categories & IS_FILE == 0) {
                 for at in (region.start..region.end).step_by(PAGE as usize) {
                     let mut page = vec![0; PAGE as usize].into_boxed_slice();
                     let read = writer.mem.read_exact_at(&mut page, at);
-                    read.map_err(|source| RestoreError::File { what: "reading memory".into(), source })?;
+                    read.map_err(|source| RestoreError::file("reading memory", source))?;
                     self.aside.entry(at).or_insert(page);
                 }
             }
         }
-        Ok(())
-    }
-
-    fn unmap_others(&mut self, tracee: &mut Tracee, kept: &[Kept]) -> Result<(), RestoreError> {
-        let covered: Vec<(u64, u64)> = kept.iter().map(|part| (part.start, part.end)).collect();
-        let others = outside(&self.vmas, &covered);
-        let calls: Vec<Call> = others.iter().map(|vma| Call::unmapping((vma.start, vma.end))).collect();
-        tracee.must_all(0, &calls)?;
-        others.iter().for_each(|vma| self.forget_registered(vma.start, vma.end));
         Ok(())
     }
 
@@ -399,7 +387,7 @@ impl Prefill {
             self.put_aside(at, part(at, from))?;
             self.forget_aside(from, to);
             let fresh = self.fresh.remove(from, to);
-            for (start, end) in super::super::ranges::without((from, to), &fresh) {
+            for (start, end) in without((from, to), &fresh) {
                 let is_own = self.inherited.remove(start, end).is_empty();
                 parts.push(Piece {
                     start,
@@ -440,7 +428,7 @@ impl Prefill {
         for (from, to) in self.mapped(addr, end) {
             // Each drop is a call in the task, which may have to be frozen for it.
             let empty: Ranges = self.fresh.parts(from, to).chain(self.dropped.parts(from, to)).collect();
-            let there = super::super::ranges::without((from, to), &empty.iter().collect::<Vec<_>>());
+            let there = without((from, to), &empty.iter().collect::<Vec<_>>());
             there.into_iter().for_each(|(start, end)| self.stale.add(start, end));
         }
         self.forget_aside(addr, end);
@@ -528,10 +516,11 @@ impl Prefill {
     pub(super) fn complete(
         mut self,
         tracee: &mut Tracee,
-        mm: &MmImage,
+        image: &ProcessImage,
         files: &mut dyn FileSource,
-        place_vdso: impl FnOnce(&mut Tracee, &[Vma]) -> Result<(), RestoreError>,
+        options: RebuildOptions,
     ) -> Result<Contents, RestoreError> {
+        let mm = &image.mm;
         if !self.whole {
             self.forget(tracee)?;
         }
@@ -541,8 +530,8 @@ impl Prefill {
         self.wanted.clone_from(&mm.vmas);
         let mut kept = kept_of(&self.vmas, &mm.vmas);
         self.save_unlike(&kept)?;
-        let special = super::memory::cow::unmap_others(tracee, &kept)?;
-        place_vdso(tracee, &special)?;
+        let special = cow::unmap_others(tracee, &kept)?;
+        vdso::place(tracee, &special, image, options)?;
         let keys = Keys::arrange(tracee, mm, self.is_keyless)?;
         // Mappings that were made ahead have no protection keys yet.
         for part in &mut kept {
@@ -551,7 +540,7 @@ impl Prefill {
                 part.prot = Some((vma.prot, vma.pkey));
             }
         }
-        let contents = super::memory::cow::map_around(tracee, mm, &kept, files, keys)?;
+        let contents = cow::map_around(tracee, mm, &kept, files, keys)?;
         // The last round has seen the source's stub, which is not the process' memory. Neither is memory that stood in
         // for the kernel's own mappings at the source.
         let own: Vec<Vma> = mm.vmas.iter().filter(|vma| !layout::is_special(vma)).cloned().collect();
@@ -572,5 +561,5 @@ pub fn worth_keeping(vmas: &[Vma]) -> impl Iterator<Item = &Vma> {
 /// Files are mapped ahead anew, as for a new process. The task stands in its stub.
 pub fn unmap_others(tracee: &mut Tracee, mm: &MmImage) -> Result<(), RestoreError> {
     let kept: Vec<Vma> = worth_keeping(&mm.vmas).cloned().collect();
-    super::memory::cow::unmap_others(tracee, &kept_of(&kept, &kept)).map(drop)
+    cow::unmap_others(tracee, &kept_of(&kept, &kept)).map(drop)
 }

@@ -2,7 +2,7 @@
 
 use super::super::{FileSource, RestoreError};
 use super::PAGE;
-use crate::image::inherited::{Kept, kept, piece};
+use crate::image::inherited::{Kept, kept};
 use crate::image::{Backing, MmImage, Vma, VmaFlags};
 use crate::live::mapping_kind::{Kind, kind};
 use crate::restore::memory::mappings;
@@ -107,8 +107,7 @@ pub(super) fn map(
     files: &mut dyn FileSource,
 ) -> Result<Mapped, RestoreError> {
     let made = |vmas: &[Vma], tracee: &mut Tracee, files: &mut dyn FileSource| {
-        let mm = memory_of(vmas);
-        mappings::map_all(tracee, &mm.vmas, &mm, files, Keys::default()).map(drop)
+        mappings::map_all(tracee, vmas, &memory_of(vmas), files, Keys::default()).map(drop)
     };
     match made(&missing, tracee, files) {
         Ok(()) => return Ok(Mapped { made: missing, lost: Vec::new() }),
@@ -128,12 +127,8 @@ pub(super) fn map(
     Ok(mapped)
 }
 
-pub(super) fn without_lost(vmas: Vec<Vma>, lost: &[(u64, u64)]) -> Vec<Vma> {
-    if lost.is_empty() {
-        return vmas;
-    }
-    let whole = |vma: Vma| {
-        crate::ranges::without((vma.start, vma.end), lost).into_iter().map(move |(a, b)| piece(&vma, a, b))
-    };
-    vmas.into_iter().flat_map(|vma| whole(vma).collect::<Vec<Vma>>()).collect()
+/// Unmaps each of the mappings.
+pub(super) fn unmap(tracee: &mut Tracee, vmas: &[Vma]) -> Result<(), TraceeError> {
+    let calls: Vec<Call> = vmas.iter().map(|vma| Call::unmapping((vma.start, vma.end))).collect();
+    tracee.must_all(0, &calls).map(drop)
 }

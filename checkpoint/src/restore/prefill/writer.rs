@@ -43,7 +43,7 @@ impl Writer {
     pub fn of(tracee: &mut Tracee, arms: bool) -> Result<Writer, RestoreError> {
         let pid = tracee.pid();
         let mem = OpenOptions::new().read(true).write(true).open(format!("/proc/{pid}/mem"));
-        let mem = mem.map_err(|source| RestoreError::File { what: "writing memory".into(), source })?;
+        let mem = mem.map_err(|source| RestoreError::file("writing memory", source))?;
         let armed = arms.then(|| filling_of(tracee, Filling::arming).ok()).flatten();
         let filling = armed.map_or_else(|| filling_of(tracee, Filling::with), Ok);
         let filling = filling
@@ -112,7 +112,7 @@ impl Writer {
             return Ok(());
         }
         let read = self.mem.read_exact_at(buffer, addr);
-        read.map_err(|source| RestoreError::File { what: format!("reading memory at {addr:#x}"), source })
+        read.map_err(|source| RestoreError::file(format!("reading memory at {addr:#x}"), source))
     }
 
     fn write(&self, addr: u64, bytes: &[u8], refused: &mut Refused) -> Result<(), RestoreError> {
@@ -128,10 +128,9 @@ impl Writer {
                 refused.push((addr, addr + bytes.len() as u64));
                 Ok(())
             }
-            written => written.map_err(|source| RestoreError::File {
-                what: format!("placing memory at {addr:#x}"),
-                source,
-            }),
+            written => {
+                written.map_err(|source| RestoreError::file(format!("placing memory at {addr:#x}"), source))
+            }
         }
     }
 }

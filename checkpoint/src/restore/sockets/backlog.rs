@@ -55,7 +55,7 @@ pub fn connect_all(
 }
 
 fn inconsistent() -> RestoreError {
-    RestoreError::Unfit("the image is not consistent: a connection that waits to be accepted".into())
+    RestoreError::inconsistent("a connection that waits to be accepted")
 }
 
 fn connect(

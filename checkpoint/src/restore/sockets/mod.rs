@@ -71,7 +71,6 @@ impl<'a> Sockets<'a> {
             return Err(RestoreError::Unfit("there is no process in the image".into()));
         };
         let (images, more) = (root.files.sockets.as_slice(), &root.supplement.connections);
-        let by_ino = images.iter().enumerate().map(|(place, image)| (image.ino, place)).collect();
         let mut owners = BTreeMap::new();
         for process in processes {
             for ino in of_table(&process.files) {
@@ -79,14 +78,24 @@ impl<'a> Sockets<'a> {
                 owners.entry(ino).or_insert(ids);
             }
         }
-        let (made, files, gone) = (BTreeMap::new(), BTreeMap::new(), BTreeMap::new());
-        let (hidden, names) = (OnceCell::new(), Cleanup::default());
         let held = match root.supplement.holder.as_slice() {
             [] => None,
             key => Held::ask(key).map_err(|errno| RestoreError::file("asking for its connections", errno))?,
         };
+        Sockets::connected(images, more, owners, held, None)
+    }
+
+    fn connected(
+        images: &'a [SocketImage],
+        more: &'a ConnectionsSupplement,
+        owners: BTreeMap<u64, Ids>,
+        held: Option<Held>,
+        site: Option<Site<'a>>,
+    ) -> Result<Sockets<'a>, RestoreError> {
+        let by_ino = images.iter().enumerate().map(|(place, image)| (image.ino, place)).collect();
+        let (made, files, gone, hidden, names) = Default::default();
         let mut sockets =
-            Sockets { images, more, by_ino, made, files, gone, owners, hidden, names, held, site: None };
+            Sockets { images, more, by_ino, made, files, gone, owners, hidden, names, held, site };
         sockets.check()?;
         unix::connect_all(&mut sockets)?;
         internet::make_all(&mut sockets)?;
@@ -149,7 +158,7 @@ impl<'a> Sockets<'a> {
 
     /// Fails if the sockets of the image contradict themselves or each other.
     fn check(&self) -> Result<(), RestoreError> {
-        let unfit = |what: &str| Err(RestoreError::Unfit(format!("the image is not consistent: {what}")));
+        let unfit = |what: &str| Err(RestoreError::inconsistent(what));
         if self.images.len() > MAX_SOCKETS || self.by_ino.len() != self.images.len() {
             return unfit("two sockets are the same");
         }
@@ -205,10 +214,10 @@ impl<'a> Sockets<'a> {
         ids: Option<Ids>,
         image: &SocketImage,
         what: &'static str,
-        work: impl Fn() -> Result<[i32; 2], Errno> + Sync,
-    ) -> Result<[i32; 2], RestoreError> {
-        let done = self.act_as_many(ids, image, what, || work().map(|one| vec![one]))?;
-        done.first().copied().ok_or_else(|| failed(image, what, Errno::ECHILD))
+        work: impl Fn() -> Result<(), Errno> + Sync,
+    ) -> Result<(), RestoreError> {
+        let done = self.act_as_many(ids, image, what, || work().map(|()| vec![[0; 2]]))?;
+        if done.is_empty() { Err(failed(image, what, Errno::ECHILD)) } else { Ok(()) }
     }
 
     /// Does several things at once as the process with these ids.
@@ -228,7 +237,7 @@ impl<'a> Sockets<'a> {
         let groups = [ids.gid];
         if self.site.is_some() {
             let done = UserIds { uid: ids.uid, gid: ids.gid }.act(&work);
-            let done = done.map_err(|source| RestoreError::File { what: what.into(), source })?;
+            let done = done.map_err(|source| RestoreError::file(what, source))?;
             return done.map_err(|errno| failed(image, what, errno));
         }
         let who = Impersonation { pid: Some(ids.pid), ids: Some((ids.uid, ids.gid, &groups)) };

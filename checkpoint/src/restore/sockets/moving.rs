@@ -1,11 +1,9 @@
 //! Makes the sockets that go along with processes between nodes.
 
-use super::{Site, Sockets, internet, unix};
+use super::{Site, Sockets};
 use crate::image::{ConnectionsSupplement, FilesImage, OpenFile};
 use crate::restore::RestoreError;
-use crate::restore::cleanup::Cleanup;
 use nix::fcntl::{FcntlArg, OFlag, fcntl};
-use std::cell::OnceCell;
 use std::collections::BTreeMap;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
 
@@ -25,27 +23,10 @@ impl MovingSockets {
             return Ok(MovingSockets::default());
         };
         let more = ConnectionsSupplement::default();
-        let mut sockets = Sockets {
-            images,
-            more: &more,
-            by_ino: images.iter().enumerate().map(|(place, image)| (image.ino, place)).collect(),
-            made: BTreeMap::new(),
-            files: BTreeMap::new(),
-            gone: BTreeMap::new(),
-            owners: BTreeMap::new(),
-            hidden: OnceCell::new(),
-            names: Cleanup::default(),
-            held: None,
-            site: Some(site),
-        };
-        sockets.check()?;
-        unix::connect_all(&mut sockets)?;
-        internet::make_all(&mut sockets)?;
+        let sockets = Sockets::connected(images, &more, BTreeMap::new(), None, Some(site))?;
         let copies = sockets.made.iter().map(|(&place, made)| Ok((images[place].ino, made.try_clone()?)));
         let copies: std::io::Result<_> = copies.collect();
-        let made = copies
-            .map(MovingSockets)
-            .map_err(|source| RestoreError::File { what: "a socket".into(), source })?;
+        let made = copies.map(MovingSockets).map_err(|source| RestoreError::file("a socket", source))?;
         let files = in_flight(&made)?;
         sockets.finish(&files.iter().map(|file| Some(file.as_raw_fd())).collect::<Vec<_>>())?;
         Ok(made)
@@ -62,6 +43,6 @@ impl MovingSockets {
         let socket = self.0.get(&file.stat.1).ok_or_else(lacks)?;
         let flags = OFlag::from_bits_retain(file.flags as i32 & libc::O_NONBLOCK);
         fcntl(socket, FcntlArg::F_SETFL(flags)).map_err(failed)?;
-        socket.try_clone().map_err(|source| RestoreError::File { what: "a socket".into(), source })
+        socket.try_clone().map_err(|source| RestoreError::file("a socket", source))
     }
 }

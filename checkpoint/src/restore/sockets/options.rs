@@ -74,7 +74,7 @@ pub fn set_buffers(made: BorrowedFd<'_>, image: &SocketImage) -> Result<(), Rest
 }
 
 /// Sets the size of a buffer, as the superuser beyond the limit.
-pub fn buffer(made: BorrowedFd<'_>, plain: i32, force: i32, size: i32) -> Result<(), Errno> {
+fn buffer(made: BorrowedFd<'_>, plain: i32, force: i32, size: i32) -> Result<(), Errno> {
     let value = size.to_ne_bytes();
     socket::set_option(made, libc::SOL_SOCKET, force, &value)
         .or_else(|_| socket::set_option(made, libc::SOL_SOCKET, plain, &value))
@@ -86,21 +86,19 @@ pub fn make_room(made: BorrowedFd<'_>, bytes: usize, messages: usize) -> Result<
     const BESIDE: usize = 8 << 10;
     let wanted =
         bytes.saturating_mul(2).saturating_add(messages.saturating_mul(BESIDE)).saturating_add(BESIDE);
-    let has = socket::number(made, libc::SOL_SOCKET, libc::SO_SNDBUF)?;
-    if has as usize >= wanted {
-        return Ok(());
-    }
-    buffer(made, libc::SO_SNDBUF, FORCE[0].1, i32::try_from(wanted).unwrap_or(i32::MAX / 2))
+    grow(made, FORCE[0], wanted)
 }
 
 /// Makes room for receiving so many bytes in so many messages. The options set the old size again later.
 pub fn make_room_to_receive(made: BorrowedFd<'_>, bytes: usize, messages: usize) -> Result<(), Errno> {
     /// Bytes that the kernel counts beside the data of a message (generously).
     const BESIDE: usize = 4 << 10;
-    let wanted = bytes.saturating_mul(2).saturating_add(messages.saturating_mul(BESIDE));
-    let has = socket::number(made, libc::SOL_SOCKET, libc::SO_RCVBUF)?;
-    if has as usize >= wanted {
+    grow(made, FORCE[1], bytes.saturating_mul(2).saturating_add(messages.saturating_mul(BESIDE)))
+}
+
+fn grow(made: BorrowedFd<'_>, (plain, force): (i32, i32), wanted: usize) -> Result<(), Errno> {
+    if socket::number(made, libc::SOL_SOCKET, plain)? as usize >= wanted {
         return Ok(());
     }
-    buffer(made, libc::SO_RCVBUF, FORCE[1].1, i32::try_from(wanted).unwrap_or(i32::MAX / 2))
+    buffer(made, plain, force, i32::try_from(wanted).unwrap_or(i32::MAX / 2))
 }

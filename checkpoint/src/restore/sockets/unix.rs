@@ -25,10 +25,9 @@ const LONG_BACKLOG: u32 = 4096;
 
 /// Makes all Unix sockets.
 pub fn connect_all(sockets: &mut Sockets<'_>) -> Result<(), RestoreError> {
-    let (images, mut listeners) = (sockets.images, BTreeSet::new());
-    for image in images {
-        listeners.extend(image.listening.iter().map(|_| image.name.as_slice()));
-    }
+    let images = sockets.images;
+    let listening = images.iter().filter(|image| image.listening.is_some());
+    let listeners: BTreeSet<&[u8]> = listening.map(|image| image.name.as_slice()).collect();
     let all = || images.iter().enumerate().filter(|(_, image)| image.family == libc::AF_UNIX);
     let mut paired = BTreeSet::new();
     let mut pairs: BTreeMap<(Option<Ids>, i32), Vec<Pair>> = BTreeMap::new();
@@ -99,10 +98,8 @@ fn how(sockets: &Sockets<'_>, image: &SocketImage, listeners: &BTreeSet<&[u8]>) 
                 (false, true) => Method::Alone,
                 // Both have names: the socket that listened has given its own to the connection.
                 (true, true) => {
-                    let (this, that) = (
-                        listeners.contains(image.name.as_slice()),
-                        listeners.contains(other_image.name.as_slice()),
-                    );
+                    let [this, that] =
+                        [image, other_image].map(|one| listeners.contains(one.name.as_slice()));
                     if (this && !that) || (this == that && image.ino > other_image.ino) {
                         Method::Accepted(other)
                     } else {
@@ -129,7 +126,7 @@ fn duplicate(sockets: &Sockets<'_>, place: usize) -> Result<OwnedFd, RestoreErro
     let image = &sockets.images[place];
     let missing = || RestoreError::Unfit(format!("the client of a socket{} is missing", label(&image.name)));
     let made = sockets.made.get(&place).ok_or_else(missing)?;
-    made.try_clone().map_err(|source| RestoreError::File { what: "copying a descriptor".into(), source })
+    made.try_clone().map_err(|source| RestoreError::file("copying a descriptor", source))
 }
 
 /// The places of both ends of a pair. `None`: the other end is gone.
@@ -203,7 +200,7 @@ fn listen(
     backlog: u32,
     ids: Option<Ids>,
 ) -> Result<(), RestoreError> {
-    sockets.act_as(ids, image, "listening", || socket::listen(made, backlog).map(|()| [0; 2])).map(drop)
+    sockets.act_as(ids, image, "listening", || socket::listen(made, backlog))
 }
 
 /// Connects a client whose server has closed.
@@ -232,24 +229,23 @@ fn connect(
         Some((made.try_clone().ok()?, &sockets.images[place], sockets.address_of(place)))
     });
     let (listener, listener_image, to, _file) = match known {
-        Some((made, image, to)) => (made, image.clone(), to, None),
+        Some((made, image, to)) => (made, image, to, None),
         None => {
             // This listener serves this connection alone.
-            let image = server.clone();
-            let made = new_one(&image)?;
-            let (to, file) = stand_in(sockets, made.as_fd(), &image.name)
-                .map_err(|errno| failed(&image, "binding it", errno))?;
-            (made, image, to, file)
+            let made = new_one(server)?;
+            let (to, file) = stand_in(sockets, made.as_fd(), &server.name)
+                .map_err(|errno| failed(server, "binding it", errno))?;
+            (made, server, to, file)
         }
     };
     // The client sees the ids of the process that listened, and the server those of the process that connects.
     if client_image.peer_ids != listener_image.peer_ids || listener_image.listening.is_none() {
-        listen(sockets, listener.as_fd(), &listener_image, LONG_BACKLOG, client_image.peer_ids)?;
+        listen(sockets, listener.as_fd(), listener_image, LONG_BACKLOG, client_image.peer_ids)?;
     }
     connect_to(sockets, client, client_image, &to, server.peer_ids)?;
     let accepted = socket::accept(listener.as_fd()).map_err(|errno| failed(server, "accepting", errno))?;
     if client_image.peer_ids != listener_image.peer_ids && listener_image.listening.is_some() {
-        listen(sockets, listener.as_fd(), &listener_image, LONG_BACKLOG, listener_image.peer_ids)?;
+        listen(sockets, listener.as_fd(), listener_image, LONG_BACKLOG, listener_image.peer_ids)?;
     }
     Ok(accepted)
 }
@@ -269,7 +265,7 @@ pub fn connect_to(
     to: &[u8],
     ids: Option<Ids>,
 ) -> Result<(), RestoreError> {
-    sockets.act_as(ids, image, "connecting", || socket::connect(client, to).map(|()| [0; 2])).map(drop)
+    sockets.act_as(ids, image, "connecting", || socket::connect(client, to))
 }
 
 /// Gives a socket its name. A hidden name is in a root of its own. Gives the name's file, if it has one.
@@ -286,9 +282,8 @@ fn bind(
     let file = image.file.as_ref();
     if file.is_none_or(|file| file.hidden) {
         let bound = bind_hidden(sockets, made, &image.name, path);
-        return bound.map(Some).map_err(|source| RestoreError::File {
-            what: format!("making a hidden socket{}", label(&image.name)),
-            source,
+        return bound.map(Some).map_err(|source| {
+            RestoreError::file(format!("making a hidden socket{}", label(&image.name)), source)
         });
     }
     let directory = file.map(|file| file.directory.as_slice()).unwrap_or_default();
@@ -311,7 +306,7 @@ fn bind(
     done.map_err(|errno| failed(image, "binding it", errno))?;
     let at = match renamed {
         Some(renamed) => {
-            let io = |source| RestoreError::File { what: format!("renaming {}", at.display()), source };
+            let io = |source| RestoreError::file(format!("renaming {}", at.display()), source);
             fs::rename(&at, renamed).map_err(io)?;
             renamed.to_path_buf()
         }
@@ -380,8 +375,7 @@ fn bind_hidden(
 
 /// Removes the file of a socket that nobody has any more. Gives whether there was such a file.
 fn make_way(at: &Path) -> Result<bool, RestoreError> {
-    let io =
-        |source| RestoreError::File { what: format!("replacing the dead socket {}", at.display()), source };
+    let io = |source| RestoreError::file(format!("replacing the dead socket {}", at.display()), source);
     let Ok(meta) = fs::symlink_metadata(at) else { return Ok(false) };
     let of_it = |socket: &sock_diag::UnixSocket| socket.file.is_some_and(|(ino, _)| ino == meta.ino() as u32);
     let living = sock_diag::unix_sockets().map_err(|errno| io(errno.into()))?;
@@ -415,10 +409,7 @@ pub fn settle(sockets: &Sockets<'_>) -> Result<(), RestoreError> {
         }
         let at = PathBuf::from(format!("/proc/self/fd/{}", made.as_raw_fd()));
         let (mode, uid, gid) = file.mode;
-        let io = |source| RestoreError::File {
-            what: format!("the owner of a socket{}", label(&image.name)),
-            source,
-        };
+        let io = |source| RestoreError::file(format!("the owner of a socket{}", label(&image.name)), source);
         std::os::unix::fs::chown(&at, Some(uid), Some(gid)).map_err(io)?;
         fs::set_permissions(&at, fs::Permissions::from_mode(mode & 0o7777)).map_err(io)?;
     }

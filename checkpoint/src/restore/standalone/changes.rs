@@ -77,11 +77,6 @@ pub(crate) struct Changes {
 }
 
 impl Changes {
-    /// Changes from which nothing follows but these notes.
-    pub fn of_notes(notes: Vec<String>) -> Changes {
-        Changes { notes, ..Changes::default() }
-    }
-
     /// Compares all files with their marks. `copies`: those of the checkpoint, if the image is one.
     pub fn find(
         images: &[ProcessImage],
@@ -173,7 +168,7 @@ impl Changes {
                     Err(error) if error.kind() == io::ErrorKind::AlreadyExists => continue,
                     Err(source) => {
                         let what = format!("making {}", path.display());
-                        return Err(RestoreError::File { what, source });
+                        return Err(RestoreError::file(what, source));
                     }
                 }
                 // A file that an ordinary user has made is that user's anyway.
@@ -213,6 +208,7 @@ impl Changes {
                 option: "--changed-files",
             })
         };
+        let too_large = "has been written since the process was saved, and is too large to be compared";
         let is_updated = used.shares || used.writes && used.reads;
         let what = match change {
             Change::Gone | Change::Shorter | Change::Other if is_set_back && is_output && !used.maps => {
@@ -221,14 +217,10 @@ impl Changes {
             Change::Grown(_) | Change::Rewritten
                 if went_on && is_updated && !mark.is_known && !how.changed_files =>
             {
-                return refuse(
-                    "has been written since the process was saved, and is too large to be compared",
-                );
+                return refuse(too_large);
             }
             Change::Rewritten if used.reads && !how.changed_files && !how.other_files => {
-                return refuse(
-                    "has been written since the process was saved, and is too large to be compared",
-                );
+                return refuse(too_large);
             }
             // The file is an output of which nothing is read again.
             Change::Gone if used.is_only_added_to(mark) => {
@@ -311,7 +303,7 @@ impl Changes {
     pub fn set_back(&self) -> Result<(), RestoreError> {
         let failed = |doing: &str, path: &[u8]| {
             let what = format!("{doing} {}", String::from_utf8_lossy(path));
-            move |source| RestoreError::File { what, source }
+            move |source| RestoreError::file(what, source)
         };
         for (path, kept) in &self.replaced {
             copies::keep(path, kept).map_err(failed("writing", kept.as_os_str().as_bytes()))?;
@@ -368,7 +360,7 @@ pub(super) fn put_back(images: &[ProcessImage]) -> Result<Vec<Vec<u8>>, RestoreE
         Ok(()) => Ok(spare.path.clone()),
         Err(source) => {
             let what = format!("putting back {}", String::from_utf8_lossy(&spare.path));
-            Err(RestoreError::File { what, source })
+            Err(RestoreError::file(what, source))
         }
     })
     .collect()

@@ -14,19 +14,15 @@ use std::collections::BTreeSet;
 
 /// Numbers of the descriptors that a child has from its parent.
 pub fn inherited(child: &FilesImage, parent: &FilesImage) -> BTreeSet<i32> {
-    let file = |files: &FilesImage, fd: &FdImage| files.files.get(fd.file as usize).cloned();
     let same = |mine: &&FdImage| {
         let number = mine.fd;
-        let theirs = parent.fds.binary_search_by_key(&mine.fd, |fd| fd.fd).ok();
-        let (Some(mine), Some(theirs)) =
-            (file(child, mine), theirs.and_then(|at| file(parent, &parent.fds[at])))
-        else {
-            return false;
-        };
-        let streams = is_stream(&mine)
-            && is_stream(&theirs)
-            && (&mine.kind, source(&mine, number)) == (&theirs.kind, source(&theirs, number));
-        !is_late(&mine) && (mine.shared != 0 && mine.shared == theirs.shared || streams)
+        let theirs = parent.fds.binary_search_by_key(&number, |fd| fd.fd).ok();
+        let theirs = theirs.and_then(|at| parent.files.get(parent.fds[at].file as usize));
+        let (Some(mine), Some(theirs)) = (child.files.get(mine.file as usize), theirs) else { return false };
+        let streams = is_stream(mine)
+            && is_stream(theirs)
+            && (&mine.kind, source(mine, number)) == (&theirs.kind, source(theirs, number));
+        !is_late(mine) && (mine.shared != 0 && mine.shared == theirs.shared || streams)
     };
     child.fds.iter().filter(same).map(|fd| fd.fd).collect()
 }

@@ -10,7 +10,7 @@ pub mod foreground;
 mod one_cpu;
 
 use super::cleanup::{Cleanup, Created};
-use super::descriptors::inside::{open_by_path, open_inside};
+use super::descriptors::inside::{open_by_path, open_inside, path_to_own};
 use super::family::{self, Family, Hooks};
 use super::memory::huge;
 use super::memory::objects::{Objects, Source};
@@ -90,7 +90,7 @@ pub fn rebuild<R: Read>(
     check_family(images)?;
     crate::image::streams::Streams::of_table(&images[0].files).name_in(images);
     allocation::fit(images);
-    let mut changes = Changes::find(images, how, copies)?;
+    let changes = Changes::find(images, how, copies)?;
     changes.follow_ends(images);
     linux::rlimit::raise_files();
     huge::check_room(images)?;
@@ -98,11 +98,7 @@ pub fn rebuild<R: Read>(
     objects.check(images)?;
     // A process that loses its parent on the way becomes a child of this one, which waits for it (prctl(2)).
     set_child_subreaper(true).map_err(|errno| RestoreError::file("PR_SET_CHILD_SUBREAPER", errno))?;
-    let restored = rebuild_all(images, stream, how, objects, &changes);
-    let mut restored = restored.inspect_err(|_| reap_orphans(Instant::now() + END_LIMIT))?;
-    changes.notes.append(&mut restored.changes.notes);
-    restored.changes = changes;
-    Ok(restored)
+    rebuild_all(images, stream, how, objects, changes).inspect_err(|_| reap_orphans())
 }
 
 fn rebuild_all<R: Read>(
@@ -110,7 +106,7 @@ fn rebuild_all<R: Read>(
     stream: &mut StreamReader<R>,
     how: Standalone,
     objects: Objects,
-    changes: &Changes,
+    mut changes: Changes,
 ) -> Result<Restored, RestoreError> {
     let files = Cleanup::default();
     changes.begin_anew(images, &files)?;
@@ -158,13 +154,14 @@ fn rebuild_all<R: Read>(
         notes.push("its TCP connections with others have ended: the process that kept them is gone".into());
     }
     notes.dedup();
+    changes.notes.append(&mut notes);
     Ok(Restored {
         tracees,
         stops: images.iter().map(|image| (image.pid, image.signals.stopped_by.is_some())).collect(),
         clocks,
         cleanup: [here.segments, here.shared.names, files],
         held: here.shared.held,
-        changes: Changes::of_notes(notes),
+        changes,
     })
 }
 
@@ -234,7 +231,7 @@ impl FileSource for LocalFiles {
     }
 
     fn take_in_to_read(&mut self, tracee: &mut Tracee, ours: i32) -> Result<i32, RestoreError> {
-        open_inside(tracee, format!("/proc/{}/fd/{ours}", std::process::id()).as_bytes(), false)
+        open_inside(tracee, &path_to_own(ours), false)
     }
 
     fn open_all_mapped(
@@ -249,9 +246,8 @@ impl FileSource for LocalFiles {
         }
         let fds = open_by_path(tracee, files)?;
         for (&fd, (file, _)) in fds.iter().zip(files) {
-            let found = fs::metadata(format!("/proc/{}/fd/{fd}", tracee.pid())).map_err(|source| {
-                RestoreError::File { what: format!("looking at {}", name(file)), source }
-            })?;
+            let found = fs::metadata(format!("/proc/{}/fd/{fd}", tracee.pid()))
+                .map_err(|source| RestoreError::file(format!("looking at {}", name(file)), source))?;
             // The device tells nothing: it may change at each boot, and `maps` names another one than `stat` on subvolumes.
             let is_right = found.ino() == file.ino || self.put_back.contains(&file.path);
             if !(self.how.other_files || is_right) {
@@ -263,11 +259,6 @@ impl FileSource for LocalFiles {
 }
 
 impl Restored {
-    /// The root's PID.
-    pub fn pid(&self) -> i32 {
-        self.stops[0].0
-    }
-
     /// Whether the processes' clocks go on.
     pub fn clocks(&self) -> Clocks {
         self.clocks
@@ -305,7 +296,7 @@ impl Restored {
             }
         }
         let _ = set_child_subreaper(false);
-        Ok(self.pid())
+        Ok(self.stops[0].0)
     }
 }
 
@@ -316,7 +307,7 @@ impl Drop for Restored {
         }
         // Half of a program must not run. Processes that have been released already become children of this one.
         family::end(std::mem::take(&mut self.tracees));
-        reap_orphans(Instant::now() + END_LIMIT);
+        reap_orphans();
     }
 }
 
@@ -330,7 +321,8 @@ fn await_stop(pid: i32) {
 }
 
 /// Ends and reaps the processes that killed ones have left to this program. It has no other children.
-fn reap_orphans(deadline: Instant) {
+fn reap_orphans() {
+    let deadline = Instant::now() + END_LIMIT;
     while Instant::now() < deadline {
         for child in inspect::tree::children(std::process::id() as i32) {
             let _ = wait::kill(child, libc::SIGKILL);
@@ -346,7 +338,7 @@ fn reap_orphans(deadline: Instant) {
 
 /// Fails if the processes of an image contradict each other, or cannot be restored here.
 fn check_family(images: &[ProcessImage]) -> Result<(), RestoreError> {
-    let unfit = |what: &str| Err(RestoreError::Unfit(format!("the image is not consistent: {what}")));
+    let unfit = |what: &str| Err(RestoreError::inconsistent(what));
     let Some(root) = images.first() else { return unfit("there is no process in it") };
     if root.ppid != 0 {
         return unfit("its first process has a parent in it");
@@ -391,8 +383,7 @@ fn check_shares(images: &[ProcessImage]) -> Result<(), RestoreError> {
                     && (image.shares.memory != with || image.mm.vmas.len() == other.mm.vmas.len())
             };
             if !first.filter(is_first).is_some_and(|other| is_same(&other)) {
-                let what = "the image is not consistent: what a process shares with another";
-                return Err(RestoreError::Unfit(what.into()));
+                return Err(RestoreError::inconsistent("what a process shares with another"));
             }
         }
     }
@@ -408,9 +399,8 @@ fn ids_of(image: &ProcessImage) -> impl Iterator<Item = i32> {
 
 /// Fails if a PID or TID is not positive, or a thread's TID is in use.
 fn check_standalone(image: &ProcessImage) -> Result<(), RestoreError> {
-    let unfit = |what: String| Err(RestoreError::Unfit(what));
     if image.pid <= 0 || image.threads.iter().any(|thread| thread.tid <= 0) {
-        return unfit("the image is not consistent: a PID is not positive".into());
+        return Err(RestoreError::inconsistent("a PID is not positive"));
     }
     // Signal 0 finds a thread too, and takes a tenth of the time of a look into `/proc`.
     let is_free = |tid| kill(Pid::from_raw(tid), None) == Err(Errno::ESRCH);
@@ -422,7 +412,8 @@ fn check_standalone(image: &ProcessImage) -> Result<(), RestoreError> {
 
 /// Joins a session and a process group, as far as the terminal and the program that waits for this one allow.
 fn join_group(image: &ProcessImage, how: Standalone) -> Result<(), RestoreError> {
-    let own_session = image.sid == image.pid && !has_terminal(image);
+    let has_terminal = image.files.files.iter().any(|file| file.kind == FileKind::Tty);
+    let own_session = image.sid == image.pid && !has_terminal;
     let result = if how.detach || own_session {
         setsid().map(drop)
     } else if image.pgid == image.pid && (!std::io::stdin().is_terminal() || foreground::controls_jobs(image))
@@ -433,8 +424,4 @@ fn join_group(image: &ProcessImage, how: Standalone) -> Result<(), RestoreError>
         Ok(())
     };
     result.map_err(|errno| RestoreError::file("joining a process group", errno))
-}
-
-fn has_terminal(image: &ProcessImage) -> bool {
-    image.files.files.iter().any(|file| file.kind == FileKind::Tty)
 }

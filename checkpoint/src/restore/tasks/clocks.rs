@@ -25,7 +25,7 @@ pub enum Clocks {
 pub(crate) fn continue_from(image: &ProcessImage) -> Result<(Clocks, Option<ForChildren>), RestoreError> {
     let was = image.misc.clocks_ns;
     let own = Offsets::of(std::process::id() as i32)
-        .map_err(|source| RestoreError::File { what: "reading timens_offsets".into(), source })?;
+        .map_err(|source| RestoreError::file("reading timens_offsets", source))?;
     let here = clocks_ns();
     let offset = |was: u64, here: u64, own: i64| -> Option<i64> {
         i64::try_from(i128::from(was) - i128::from(here) + i128::from(own)).ok()
@@ -37,9 +37,7 @@ pub(crate) fn continue_from(image: &ProcessImage) -> Result<(Clocks, Option<ForC
     };
     match made {
         Ok(made) => Ok((Clocks::GoOn, Some(made))),
-        Err(Errno::ERANGE) => Err(RestoreError::Unfit(
-            "the image is not consistent: its clocks are beyond what a kernel counts".into(),
-        )),
+        Err(Errno::ERANGE) => Err(RestoreError::inconsistent("its clocks are beyond what a kernel counts")),
         Err(errno) => {
             let back = was.0.saturating_sub(here.0).max(was.1.saturating_sub(here.1));
             match back {

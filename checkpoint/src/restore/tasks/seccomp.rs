@@ -32,7 +32,7 @@ pub fn check(image: &ProcessImage) -> Result<(), RestoreError> {
     });
     match programs && threads {
         true => Ok(()),
-        false => Err(RestoreError::Unfit("the image is not consistent: its system-call filters".into())),
+        false => Err(RestoreError::inconsistent("its system-call filters")),
     }
 }
 

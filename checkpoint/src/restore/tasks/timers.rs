@@ -196,11 +196,9 @@ fn pass_ids(tracee: &mut Tracee, next: i32, wanted: i32) -> Result<(), RestoreEr
         let delete = Call::must("timer_delete", libc::SYS_timer_delete, [id as u64, 0, 0, 0, 0, 0]);
         [make.clone(), delete]
     };
-    let mut at = next;
-    while at < wanted {
+    for at in (next..wanted).step_by(STEPS_AT_ONCE as usize) {
         let until = wanted.min(at + STEPS_AT_ONCE);
         tracee.must_all(0, &(at..until).flat_map(pass).collect::<Vec<Call>>())?;
-        at = until;
     }
     Ok(())
 }
@@ -329,11 +327,11 @@ fn has_pending(image: &ProcessImage, timer: &PosixTimer) -> bool {
 
 /// Whether a pending signal is one that its timer has sent anew.
 pub fn is_sent_anew(image: &ProcessImage, info: &[u8], clocks: bool) -> bool {
-    let sends = |timer: &&PosixTimer| {
+    let sends = |timer: &PosixTimer| {
         let periodic = timer.value_ns > 0 && timer.interval_ns > 0;
         periodic && is_of_timer(info, timer.id) && usable(timer.clock, timer.due_ns, clocks).is_some()
     };
-    image.timers.posix.iter().any(|timer| sends(&timer))
+    image.timers.posix.iter().any(sends)
 }
 
 /// Sets a timerfd to the time at which it is due. It was made with the time that was left.

@@ -18,6 +18,7 @@ const SOFTWARE: std::ops::Range<usize> = 464..512;
 const PROTECTION_KEYS: u32 = 9;
 /// Bits of x87 and SSE, which are a part of FXSAVE.
 const LEGACY: u64 = 3;
+const INCONSISTENT: &str = "the image is not consistent: its extended state";
 
 /// Converts the area `theirs`, of the CPU `was`, to the form that this kernel accepts. `ours`: an area that the kernel
 /// gave here.
@@ -28,7 +29,7 @@ pub fn fit(theirs: &[u8], was: &CpuImage, ours: &[u8], here: &CpuImage) -> Resul
         return without_xsave(theirs, ours);
     }
     if theirs.len() < FIXED || ours.len() < FIXED {
-        return Err("the image is not consistent: its extended state".into());
+        return Err(INCONSISTENT.into());
     }
     let mut in_use = parts_in_use(theirs);
     if here.component(PROTECTION_KEYS).is_none() {
@@ -47,7 +48,7 @@ pub fn fit(theirs: &[u8], was: &CpuImage, ours: &[u8], here: &CpuImage) -> Resul
             )
         };
         let to = here.component(number).ok_or_else(lacks)?;
-        let from = was.component(number).ok_or("the image is not consistent: its extended state")?;
+        let from = was.component(number).ok_or(INCONSISTENT)?;
         if from.size != to.size {
             return Err(format!(
                 "part {number} of the extended state ({}) has another size here",
@@ -55,8 +56,7 @@ pub fn fit(theirs: &[u8], was: &CpuImage, ours: &[u8], here: &CpuImage) -> Resul
             ));
         }
         let range = |offset: u32| offset as usize..offset as usize + from.size as usize;
-        let source =
-            theirs.get(range(from.offset)).ok_or("the image is not consistent: its extended state")?;
+        let source = theirs.get(range(from.offset)).ok_or(INCONSISTENT)?;
         let target = area.get_mut(range(to.offset)).ok_or_else(lacks)?;
         target.copy_from_slice(source);
     }
@@ -69,7 +69,7 @@ fn parts_in_use(area: &[u8]) -> u64 {
 
 /// Converts the state if one of the CPUs, or both, has no XSAVE: x87 and SSE are all that such a CPU has.
 fn without_xsave(theirs: &[u8], ours: &[u8]) -> Result<Vec<u8>, String> {
-    let legacy = theirs.get(..FXSAVE).ok_or("the image is not consistent: its extended state")?;
+    let legacy = theirs.get(..FXSAVE).ok_or(INCONSISTENT)?;
     if ours.len() < FIXED {
         let others =
             if theirs.len() < FIXED { 0 } else { parts_in_use(theirs) & !LEGACY & !(1 << PROTECTION_KEYS) };

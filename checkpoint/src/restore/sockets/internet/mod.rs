@@ -204,16 +204,16 @@ fn bound(sockets: &Sockets<'_>, image: &SocketImage, plan: &Plan) -> Result<Owne
     }
     let made = new_one(image)?;
     plan.prepare(made.as_fd(), image)?;
-    bind(made.as_fd(), image)?;
+    socket::bind(made.as_fd(), &image.name).map_err(|errno| not_bound(image, errno))?;
     Ok(made)
 }
 
-/// Binds a socket to its address, which must be free.
-fn bind(made: BorrowedFd<'_>, image: &SocketImage) -> Result<(), RestoreError> {
-    match socket::bind(made, &image.name) {
-        Err(Errno::EADDRINUSE) => Err(taken(image)),
-        Err(Errno::EADDRNOTAVAIL) => Err(no_address(image)),
-        other => other.map_err(|errno| failed(image, "binding it", errno)),
+/// The error for a socket that could not get its address.
+fn not_bound(image: &SocketImage, errno: Errno) -> RestoreError {
+    match errno {
+        Errno::EADDRINUSE => taken(image),
+        Errno::EADDRNOTAVAIL => no_address(image),
+        _ => failed(image, "binding it", errno),
     }
 }
 

@@ -13,7 +13,7 @@ use std::net::SocketAddr;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 
 /// Options of linux/tcp.h.
-const TCP_REPAIR: i32 = 19;
+pub const TCP_REPAIR: i32 = 19;
 const TCP_REPAIR_QUEUE: i32 = 20;
 const TCP_QUEUE_SEQ: i32 = 21;
 const TCP_REPAIR_OPTIONS: i32 = 22;
@@ -56,7 +56,7 @@ pub fn pair(one: &SocketImage, other: &SocketImage) -> Result<(OwnedFd, OwnedFd)
 /// Makes a socket whose peer was closed, and an end that takes the peer's place until it is closed. `place`: the place of
 /// the socket in the image.
 pub fn of_gone(image: &SocketImage, place: usize) -> Result<(OwnedFd, OwnedFd), RestoreError> {
-    let unfit = || RestoreError::Unfit("the image is not consistent: the address of a TCP socket".into());
+    let unfit = || RestoreError::inconsistent("the address of a TCP socket");
     let own = address::read(&image.name).ok_or_else(unfit)?;
     let with_peer = |name: Vec<u8>| {
         let one = SocketImage { peer_name: name.clone(), ..image.clone() };

@@ -3,8 +3,10 @@
 //! A connection with others ends. A connection within this program takes its place, and is reset when what was not read
 //! is in it. An orderly end would be taken for the end of what the peer had to say.
 
+use super::repaired::TCP_REPAIR;
 use super::{
-    Plan, address, as_owner, bound, is_bound, is_tcp, new_one, no_address, refusal, repaired, taken,
+    Plan, address, as_owner, bound, is_bound, is_tcp, new_one, no_address, not_bound, refusal, repaired,
+    taken,
 };
 use crate::image::sockets::{Peer, SocketImage, SocketOption};
 use crate::inspect::sockets::internet::{connected_for, state, tcp_state};
@@ -26,8 +28,6 @@ const LIMIT: Duration = Duration::from_secs(10);
 const PIECE: usize = 1 << 20;
 /// Longest wait at one listening socket, in all, for clients to be connected one after the other.
 const LONGEST_ORDER: Duration = Duration::from_millis(500);
-/// From linux/tcp.h.
-const TCP_REPAIR: i32 = 19;
 
 /// Makes and connects all TCP sockets. Listeners come first: their addresses must be free, while a socket that connects
 /// can have any.
@@ -177,7 +177,7 @@ fn of_gone(
     temporary: &mut Vec<Temporary>,
     image: &SocketImage,
 ) -> Result<(OwnedFd, OwnedFd), RestoreError> {
-    let unfit = || RestoreError::Unfit("the image is not consistent: the address of a TCP socket".into());
+    let unfit = || RestoreError::inconsistent("the address of a TCP socket");
     let name = address::read(&image.name).ok_or_else(unfit)?;
     let peer = address::read(&image.peer_name);
     if let Some(at) = where_to(sockets, temporary, image)? {
@@ -247,10 +247,10 @@ pub fn bind_anyway(made: BorrowedFd<'_>, image: &SocketImage, name: &[u8]) -> Re
     let by_force = || {
         // A socket that is being repaired can have any address (inet_csk_get_port).
         let repaired = set(libc::IPPROTO_TCP, TCP_REPAIR, 1).is_ok();
-        let done = match repaired {
-            true => socket::bind(made, name),
-            false => set(libc::SOL_SOCKET, libc::SO_REUSEADDR, 1).and_then(|()| socket::bind(made, name)),
-        };
+        if !repaired {
+            set(libc::SOL_SOCKET, libc::SO_REUSEADDR, 1)?;
+        }
+        let done = socket::bind(made, name);
         if repaired {
             set(libc::IPPROTO_TCP, TCP_REPAIR, 0)?;
             set(libc::SOL_SOCKET, libc::SO_REUSEADDR, reuse)?;
@@ -261,11 +261,7 @@ pub fn bind_anyway(made: BorrowedFd<'_>, image: &SocketImage, name: &[u8]) -> Re
         Err(Errno::EADDRINUSE) => by_force(),
         other => other,
     };
-    match done {
-        Err(Errno::EADDRINUSE) => Err(taken(image)),
-        Err(Errno::EADDRNOTAVAIL) => Err(no_address(image)),
-        other => other.map_err(|errno| failed(image, "binding it", errno)),
-    }
+    done.map_err(|errno| not_bound(image, errno))
 }
 
 /// Connects a client. Gives the socket that was accepted for it.

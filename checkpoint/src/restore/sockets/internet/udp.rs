@@ -41,13 +41,13 @@ fn fill(made: BorrowedFd<'_>, image: &SocketImage, images: &[SocketImage]) -> Re
     // If several sockets have one address, the kernel chooses the one that is connected to the sender.
     let same = |other: &&SocketImage| is_udp(other) && other.name == image.name;
     let several = images.iter().filter(same).count() > 1;
-    let senders = [libc::AF_INET, libc::AF_INET6].map(Sender::new);
+    let senders = [libc::AF_INET, libc::AF_INET6].map(raw_socket);
     for message in &image.queue {
         let (from, to) = addresses(image, message)?;
         if several {
             socket::connect(made, &message.from).map_err(at)?;
         }
-        let sender = senders.iter().find(|sender| sender.family == address::family(to));
+        let sender = senders[usize::from(to.is_ipv6())].as_ref().map_err(|&errno| errno);
         let packet = message.packet.as_ref();
         let datagram = Datagram {
             from,
@@ -57,15 +57,10 @@ fn fill(made: BorrowedFd<'_>, image: &SocketImage, images: &[SocketImage]) -> Re
             class: packet.map_or(0, |packet| packet.class),
         };
         let before = received(made).map_err(at)?;
-        match sender.map(|sender| sender.send(&datagram)) {
-            Some(Ok(())) => {}
-            Some(Err(Errno::EPERM)) => {
-                let what = "filling its queue (CAP_NET_RAW)";
-                return Err(failed(image, what, Errno::EPERM));
-            }
-            Some(Err(errno)) => return Err(at(errno)),
-            None => return Err(at(Errno::EAFNOSUPPORT)),
-        }
+        sender.and_then(|sender| send_raw(sender.as_fd(), &datagram)).map_err(|errno| match errno {
+            Errno::EPERM => failed(image, "filling its queue (CAP_NET_RAW)", errno),
+            _ => at(errno),
+        })?;
         await_more(made, before, image)?;
         if several {
             let nobody = (libc::AF_UNSPEC as u16).to_ne_bytes();
@@ -78,7 +73,7 @@ fn fill(made: BorrowedFd<'_>, image: &SocketImage, images: &[SocketImage]) -> Re
 
 /// Sender and receiver of a datagram. The receiver must be this machine.
 fn addresses(image: &SocketImage, message: &Message) -> Result<(SocketAddr, SocketAddr), RestoreError> {
-    let unfit = || RestoreError::Unfit("the image is not consistent: the address of a datagram".into());
+    let unfit = || RestoreError::inconsistent("the address of a datagram");
     let from = address::read(&message.from).ok_or_else(unfit)?;
     let own = address::read(&image.name).ok_or_else(unfit)?;
     let to = message.packet.as_ref().map(|packet| packet.to.as_slice()).unwrap_or_default();
@@ -99,34 +94,23 @@ fn addresses(image: &SocketImage, message: &Message) -> Result<(SocketAddr, Sock
     }
 }
 
-/// A socket that sends packets of IPv4 or IPv6.
-struct Sender {
-    family: i32,
-    socket: Result<OwnedFd, Errno>,
+/// Makes a socket that sends packets of IPv4 or IPv6.
+fn raw_socket(family: i32) -> Result<OwnedFd, Errno> {
+    /// From linux/in6.h. For IPv4, the protocol says so (raw(7)).
+    const IPV6_HDRINCL: i32 = 36;
+    let made = socket::make(family, libc::SOCK_RAW, libc::IPPROTO_RAW)?;
+    if family == libc::AF_INET6 {
+        socket::set_option(made.as_fd(), libc::IPPROTO_IPV6, IPV6_HDRINCL, &1i32.to_ne_bytes())?;
+    }
+    Ok(made)
 }
 
-impl Sender {
-    fn new(family: i32) -> Sender {
-        Sender { family, socket: Sender::open(family) }
-    }
-
-    fn open(family: i32) -> Result<OwnedFd, Errno> {
-        /// From linux/in6.h. For IPv4, the protocol says so (raw(7)).
-        const IPV6_HDRINCL: i32 = 36;
-        let made = socket::make(family, libc::SOCK_RAW, libc::IPPROTO_RAW)?;
-        if family == libc::AF_INET6 {
-            socket::set_option(made.as_fd(), libc::IPPROTO_IPV6, IPV6_HDRINCL, &1i32.to_ne_bytes())?;
-        }
-        Ok(made)
-    }
-
-    fn send(&self, datagram: &Datagram<'_>) -> Result<(), Errno> {
-        let made = self.socket.as_ref().map_err(|&errno| errno)?;
-        let packet = build(datagram).ok_or(Errno::EMSGSIZE)?;
-        // For IPv6, a port would be taken for a protocol.
-        let to = address::write(self.family, SocketAddr::new(datagram.to.ip(), 0)).ok_or(Errno::EINVAL)?;
-        send(made.as_fd(), &packet, &to, &[], None).map(drop)
-    }
+fn send_raw(sender: BorrowedFd<'_>, datagram: &Datagram<'_>) -> Result<(), Errno> {
+    let packet = build(datagram).ok_or(Errno::EMSGSIZE)?;
+    // For IPv6, a port would be taken for a protocol.
+    let to = SocketAddr::new(datagram.to.ip(), 0);
+    let to = address::write(address::family(to), to).ok_or(Errno::EINVAL)?;
+    send(sender, &packet, &to, &[], None).map(drop)
 }
 
 /// Bytes that the kernel counts as received and not read (`SO_MEMINFO`, `SK_MEMINFO_RMEM_ALLOC`). A look
