@@ -45,7 +45,11 @@ use crate::tracee::{ALL_SIGNALS, STOP_LIMIT, Tracee, TraceeError, is_continued, 
 use linux::file_lock::RANGE_BYTES;
 use linux::ptrace::{self, Regs, SIGINFO_LEN, Stop, SyscallSide};
 use nix::errno::Errno;
+use nix::sys::resource::Resource;
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
 use std::collections::VecDeque;
+use std::os::unix::fs::FileExt;
 use std::time::{Duration, Instant};
 
 /// An event of a deputy.
@@ -147,7 +151,7 @@ impl Deputy {
             }
             Stop::Group(signal) => {
                 // All signals are blocked again, as `stop` had let this one through.
-                self.block_all()?;
+                self.set_sigmask(ALL_SIGNALS)?;
                 ptrace::listen(self.pid).map_err(|e| self.kernel("PTRACE_LISTEN", e))?;
                 if !std::mem::replace(&mut self.stopped, true) {
                     return Ok(Some(DeputyEvent::Stopped(signal)));
@@ -168,7 +172,7 @@ impl Deputy {
     /// The signal that the park loop has caught, if the leader is at the exit of its call.
     fn caught(&self) -> Result<Option<SigInfo>, TraceeError> {
         let side = self.side()?;
-        let regs = ptrace::regs(self.pid).map_err(|e| self.kernel("reading registers", e))?;
+        let regs = self.regs()?;
         let parked = regs.rip() == self.stub + stub::CODE_PARKED;
         if side != SyscallSide::Exit || !parked || regs.rax() as i64 <= 0 {
             return Ok(None);
@@ -215,12 +219,9 @@ impl Deputy {
 
     /// Ends the deputy as the guest has ended, which is just what the parent sees.
     pub fn end(mut self, end: End) -> Result<(), TraceeError> {
-        match end {
-            End::Signalled { signal, .. } if i32::from(signal) == libc::SIGKILL => {
-                self.kill_and_reap();
-                return Ok(());
-            }
-            _ => {}
+        if matches!(end, End::Signalled { signal, .. } if i32::from(signal) == libc::SIGKILL) {
+            self.kill_and_reap();
+            return Ok(());
         }
         if self.stopped {
             // A stopped process would not run the following calls.
@@ -241,7 +242,8 @@ impl Deputy {
             }
             End::Signalled { signal, core } => {
                 if !core {
-                    self.no_core_file();
+                    // This leaves no core file.
+                    let _ = linux::rlimit::lower_soft(self.pid, Resource::RLIMIT_CORE, 0);
                 }
                 self.let_through(signal)?;
                 self.enter_park_loop()?;
@@ -264,10 +266,7 @@ impl Deputy {
 
     /// Sends a signal to the deputy by kill(2).
     pub fn kill(&self, signal: i32) {
-        let _ = nix::sys::signal::kill(
-            nix::unistd::Pid::from_raw(self.pid),
-            nix::sys::signal::Signal::try_from(signal).ok(),
-        );
+        let _ = kill(Pid::from_raw(self.pid), Signal::try_from(signal).ok());
     }
 
     /// Kills the process, and waits for its end as its tracer, so that its parent hears of it at once.
@@ -365,14 +364,31 @@ impl Deputy {
         calls: Vec<(libc::c_long, [u64; 6])>,
         scratch: &[u8],
     ) -> Result<(), TraceeError> {
-        if self.stopped || calls.is_empty() {
+        if calls.is_empty() {
             return Ok(());
         }
+        let make = |deputy: &mut Deputy, _| {
+            calls.into_iter().try_for_each(|(nr, args)| deputy.inject(nr, args).map(drop))
+        };
+        self.outside_park_loop(scratch, make).map(drop)
+    }
+
+    /// Takes the leader out of its park loop for `calls`, which get the address of a copy of `bytes`. `None`: a stopped
+    /// process makes no calls.
+    fn outside_park_loop<T>(
+        &mut self,
+        bytes: &[u8],
+        calls: impl FnOnce(&mut Deputy, u64) -> Result<T, TraceeError>,
+    ) -> Result<Option<T>, TraceeError> {
+        if self.stopped {
+            return Ok(None);
+        }
         self.interrupted()?;
-        self.write(stub::SCRATCH, scratch)?;
-        calls.into_iter().try_for_each(|(nr, args)| self.inject(nr, args).map(drop))?;
+        self.write(stub::SCRATCH, bytes)?;
+        let result = calls(self, self.stub + stub::SCRATCH)?;
         self.enter_park_loop()?;
-        self.go(0)
+        self.go(0)?;
+        Ok(Some(result))
     }
 
     /// Sets, clears or asks for a lock of the process itself (fcntl(2), `F_SETLK` or `F_GETLK`). The deputy has the file
@@ -384,20 +400,14 @@ impl Deputy {
         command: i32,
         range: &mut [u8; RANGE_BYTES],
     ) -> Result<Option<i64>, TraceeError> {
-        if self.stopped {
-            return Ok(None);
-        }
-        self.interrupted()?;
-        self.write(stub::SCRATCH, range)?;
-        let scratch = self.stub + stub::SCRATCH;
-        if self.last_locked.replace(fd) != Some(fd) {
-            self.inject(libc::SYS_fcntl, [fd as u64, libc::F_SETFD as u64, 0, 0, 0, 0])?;
-        }
-        let done = self.inject(libc::SYS_fcntl, [fd as u64, command as u64, scratch, 0, 0, 0])?;
-        self.read(stub::SCRATCH, range)?;
-        self.enter_park_loop()?;
-        self.go(0)?;
-        Ok(Some(done))
+        let asked = *range;
+        self.outside_park_loop(&asked, |deputy, at| {
+            if deputy.last_locked.replace(fd) != Some(fd) {
+                deputy.inject(libc::SYS_fcntl, [fd as u64, libc::F_SETFD as u64, 0, 0, 0, 0])?;
+            }
+            let done = deputy.inject(libc::SYS_fcntl, [fd as u64, command as u64, at, 0, 0, 0])?;
+            deputy.read(stub::SCRATCH, range).map(|()| done)
+        })
     }
 
     /// Sets the default action of `signal`, sends it to the leader, and unblocks only this signal.
@@ -406,15 +416,10 @@ impl Deputy {
         self.write(stub::SCRATCH, &[0; 32])?;
         let scratch = self.stub + stub::SCRATCH;
         self.inject(libc::SYS_rt_sigaction, [number, scratch, 0, 8, 0, 0])?;
-        let tid = self.pid_inside()?;
+        // The deputy may know itself by another number.
+        let tid = self.inject(libc::SYS_getpid, [0; 6])? as u64;
         self.inject(libc::SYS_tgkill, [tid, tid, number, 0, 0, 0])?;
-        ptrace::set_sigmask(self.pid, ALL_SIGNALS & !(1 << (number - 1)))
-            .map_err(|e| self.kernel("setting the signal mask", e))
-    }
-
-    /// PID of the deputy, as the deputy itself sees it.
-    fn pid_inside(&mut self) -> Result<u64, TraceeError> {
-        Ok(self.inject(libc::SYS_getpid, [0; 6])? as u64)
+        self.set_sigmask(ALL_SIGNALS & !(1 << (number - 1)))
     }
 
     fn inject(&mut self, nr: libc::c_long, args: [u64; 6]) -> Result<i64, TraceeError> {
@@ -429,8 +434,7 @@ impl Deputy {
                     if owes_stop && !is_continued(self.pid) {
                         self.kill(libc::SIGSTOP);
                     }
-                    let regs = ptrace::regs(self.pid).map_err(|e| self.kernel("reading registers", e))?;
-                    return Ok(regs.rax() as i64);
+                    return Ok(self.regs()?.rax() as i64);
                 }
                 Some(Stop::Syscall) => entered = true,
                 // No mask keeps this signal out. It is dropped here, and sent again behind the call.
@@ -449,8 +453,12 @@ impl Deputy {
         self.set_regs(&regs)
     }
 
+    fn regs(&self) -> Result<Regs, TraceeError> {
+        ptrace::regs(self.pid).map_err(|e| self.kernel("reading registers", e))
+    }
+
     fn regs_at(&self, offset: u64) -> Result<Regs, TraceeError> {
-        let mut regs = ptrace::regs(self.pid).map_err(|e| self.kernel("reading registers", e))?;
+        let mut regs = self.regs()?;
         regs.set_rip(self.stub + offset);
         regs.set_orig_rax(u64::MAX);
         regs.set_rax(0);
@@ -461,22 +469,15 @@ impl Deputy {
         ptrace::set_regs(self.pid, regs).map_err(|e| self.kernel("setting registers", e))
     }
 
-    fn block_all(&self) -> Result<(), TraceeError> {
-        ptrace::set_sigmask(self.pid, ALL_SIGNALS).map_err(|e| self.kernel("setting the signal mask", e))
-    }
-
-    fn no_core_file(&self) {
-        use nix::sys::resource::Resource;
-        let _ = linux::rlimit::lower_soft(self.pid, Resource::RLIMIT_CORE, 0);
+    fn set_sigmask(&self, mask: u64) -> Result<(), TraceeError> {
+        ptrace::set_sigmask(self.pid, mask).map_err(|e| self.kernel("setting the signal mask", e))
     }
 
     fn read(&self, offset: u64, buf: &mut [u8]) -> Result<(), TraceeError> {
-        use std::os::unix::fs::FileExt;
         self.mem.read_exact_at(buf, self.stub + offset).map_err(|e| self.io("reading memory", &e))
     }
 
     fn write(&self, offset: u64, buf: &[u8]) -> Result<(), TraceeError> {
-        use std::os::unix::fs::FileExt;
         self.mem.write_all_at(buf, self.stub + offset).map_err(|e| self.io("writing memory", &e))
     }
 
@@ -485,8 +486,7 @@ impl Deputy {
     }
 
     fn io(&self, operation: &'static str, error: &std::io::Error) -> TraceeError {
-        let errno = error.raw_os_error().map_or(Errno::EFAULT, Errno::from_raw);
-        TraceeError::kernel(operation, self.pid, errno)
+        self.kernel(operation, error.raw_os_error().map_or(Errno::EFAULT, Errno::from_raw))
     }
 }
 

@@ -74,7 +74,7 @@ impl Deputy {
         })
     }
 
-    /// Takes the leader out of its park loop for `calls`, which get the address of a copy of `bytes`.
+    /// Like [`Deputy::outside_park_loop`], after all that the deputy has met so far was taken in.
     fn unparked(
         &mut self,
         bytes: &[u8],
@@ -82,14 +82,6 @@ impl Deputy {
     ) -> Result<Option<i64>, TraceeError> {
         // The interruption would hide a stop that has not been reported yet.
         self.gather()?;
-        if self.stopped {
-            return Ok(None);
-        }
-        self.interrupted()?;
-        self.write(stub::SCRATCH, bytes)?;
-        let result = calls(self, self.stub + stub::SCRATCH)?;
-        self.enter_park_loop()?;
-        self.go(0)?;
-        Ok(Some(result))
+        self.outside_park_loop(bytes, calls)
     }
 }
