@@ -25,11 +25,17 @@ pub fn wait_for(pid: i32, signals: &Held) -> Result<u8, Failure> {
             Some(_) => continue,
             None => {}
         }
-        let Some((signal, from_terminal)) = signals.next().map_err(lost)? else { continue };
-        // The terminal has sent the signal to every process of the group.
-        let same_group = getpgid(Some(Pid::from_raw(pid))) == Ok(getpgrp());
-        if !(from_terminal && same_group) {
-            let _ = wait::kill(pid, signal);
-        }
+        pass_on(pid, signals).map_err(lost)?;
     }
+}
+
+/// Waits for a signal, and passes it on to the process.
+pub fn pass_on(pid: i32, signals: &Held) -> nix::Result<()> {
+    let Some((signal, from_terminal)) = signals.next()? else { return Ok(()) };
+    // The terminal has sent the signal to every process of the group.
+    let same_group = getpgid(Some(Pid::from_raw(pid))) == Ok(getpgrp());
+    if !(from_terminal && same_group) {
+        let _ = wait::kill(pid, signal);
+    }
+    Ok(())
 }

@@ -206,6 +206,11 @@ fn dump(arguments: &DumpArguments, caller: Option<&Caller>) -> Result<(), Failur
             other => break other.map_err(|error| failure(arguments, &error))?,
         }
     };
+    let left = match (arguments.leave_running, arguments.leave_stopped) {
+        (true, _) => "running",
+        (_, true) => "stopped",
+        _ => "ended",
+    };
     let report = Report {
         pid,
         processes,
@@ -217,7 +222,7 @@ fn dump(arguments: &DumpArguments, caller: Option<&Caller>) -> Result<(), Failur
         image_bytes: stats.wire_bytes,
         freeze_ms: millis(frozen.elapsed()),
         total_ms: millis(begun.elapsed()),
-        left: left(arguments),
+        left,
     };
     if !arguments.is_quiet {
         tell(arguments, &location, &report);
@@ -234,22 +239,10 @@ fn dump(arguments: &DumpArguments, caller: Option<&Caller>) -> Result<(), Failur
         let _ = writeln!(std::io::stderr().lock(), "migckpt: {text} {holder} (kill {holder} ends them)");
     }
     if let Some(other) = other {
-        let _ = writeln!(
-            std::io::stderr().lock(),
-            "migckpt: the image of {} is kept as {}",
-            other.of,
-            other.kept.display()
-        );
+        let (of, kept) = (other.of, other.kept.display());
+        let _ = writeln!(std::io::stderr().lock(), "migckpt: the image of {of} is kept as {kept}");
     }
     Ok(())
-}
-
-fn left(arguments: &DumpArguments) -> &'static str {
-    match (arguments.leave_running, arguments.leave_stopped) {
-        (true, _) => "running",
-        (_, true) => "stopped",
-        _ => "ended",
-    }
 }
 
 fn millis(time: Duration) -> f64 {
@@ -311,7 +304,7 @@ fn save(
     sink: Sink,
     interrupt: &Interrupt,
 ) -> Result<(StreamStats, usize, Option<u32>), Error> {
-    for (pid, inventory) in found.iter().map(|(pid, inventory)| (*pid, inventory)) {
+    for &(pid, ref inventory) in found {
         // A process without a mapping like a stub's need not be examined again.
         if !inventory.vmas.iter().any(stub::may_be_code) {
             continue;

@@ -18,10 +18,7 @@ pub struct Interrupt {
 impl Interrupt {
     /// Blocks the signals until the end of the program.
     pub fn hold() -> nix::Result<Interrupt> {
-        let mut set = SigSet::empty();
-        for signal in [Signal::SIGINT, Signal::SIGTERM, Signal::SIGHUP, Signal::SIGQUIT] {
-            set.add(signal);
-        }
+        let set = SigSet::from_iter([Signal::SIGINT, Signal::SIGTERM, Signal::SIGHUP, Signal::SIGQUIT]);
         set.thread_block()?;
         let signals = SignalFd::with_flags(&set, SfdFlags::SFD_NONBLOCK | SfdFlags::SFD_CLOEXEC)?;
         Ok(Interrupt { signals, came: Cell::new(false) })
@@ -52,8 +49,7 @@ pub struct Held(SignalFd);
 impl Held {
     /// Blocks the signals that are passed on, and SIGCHLD.
     pub fn hold() -> nix::Result<Held> {
-        let mut set = SigSet::empty();
-        for signal in [
+        let set = SigSet::from_iter([
             Signal::SIGHUP,
             Signal::SIGINT,
             Signal::SIGQUIT,
@@ -63,9 +59,7 @@ impl Held {
             Signal::SIGALRM,
             Signal::SIGWINCH,
             Signal::SIGCHLD,
-        ] {
-            set.add(signal);
-        }
+        ]);
         set.thread_block()?;
         Ok(Held(SignalFd::with_flags(&set, SfdFlags::SFD_CLOEXEC)?))
     }

@@ -6,7 +6,7 @@
 //! on, and takes the status.
 
 use super::interrupt::Held;
-use super::{FAILED, Failure, NOT_MIGRATABLE};
+use super::{FAILED, Failure, NOT_MIGRATABLE, child};
 use crate::image::ProcessImage;
 use crate::inspect::tree;
 use linux::fork::{Side, exit_now, fork};
@@ -15,7 +15,7 @@ use linux::wait;
 use nix::errno::Errno;
 use nix::mount::{MsFlags, mount};
 use nix::sched::{CloneFlags, setns};
-use nix::unistd::{Pid, getegid, geteuid, getpgid, getpgrp, pipe2};
+use nix::unistd::{getegid, geteuid, pipe2};
 use std::fs::{self, File};
 use std::io::{Read, Write};
 use std::os::fd::AsFd;
@@ -218,7 +218,7 @@ impl Namespaces {
 /// Does `work` in a child, which gets this process' signals, and SIGTERM at its end.
 fn in_child(signals: &Held, work: impl FnOnce() -> Result<ExitCode, Failure>) -> Result<u8, Failure> {
     match fork(0, None).map_err(|errno| Failure::new(FAILED, "cannot start a process", errno, "try again"))? {
-        Side::Parent(child) => super::child::wait_for(child, signals),
+        Side::Parent(child) => child::wait_for(child, signals),
         Side::Child => {
             let _ = nix::sys::prctl::set_pdeathsig(nix::sys::signal::Signal::SIGTERM);
             let status = work().unwrap_or_else(|failure| failure.tell());
@@ -232,37 +232,28 @@ fn attend(first: i32, mut told: File) -> Result<ExitCode, Failure> {
     let lost = |errno: Errno| Failure::new(FAILED, "cannot wait for it", errno, "it runs on by itself");
     let signals = Held::hold().map_err(lost)?;
     loop {
-        if !signals.comes_before(told.as_fd()).map_err(lost)? {
-            let mut what = [0];
-            match told.read(&mut what) {
-                Ok(1) if what[0] == RUNS => tell_number(first),
-                Ok(1) => {
-                    let mut status = [0];
-                    let _ = told.read(&mut status);
-                    return Ok(ExitCode::from(status[0]));
-                }
-                // The first process has failed, and has printed the reason.
-                _ => {
-                    let status = wait::child(first).map_err(lost)?;
-                    return Ok(super::child::exit_status(status).into());
-                }
-            }
+        if signals.comes_before(told.as_fd()).map_err(lost)? {
+            child::pass_on(first, &signals).map_err(lost)?;
             continue;
         }
-        let Some((signal, from_terminal)) = signals.next().map_err(lost)? else { continue };
-        // The terminal has sent the signal to every process of the group.
-        let same_group = getpgid(Some(Pid::from_raw(first))) == Ok(getpgrp());
-        if !(from_terminal && same_group) {
-            let _ = wait::kill(first, signal);
+        let mut what = [0];
+        match told.read(&mut what) {
+            Ok(1) if what[0] == RUNS => tell_number(first),
+            Ok(1) => {
+                let mut status = [0];
+                let _ = told.read(&mut status);
+                return Ok(ExitCode::from(status[0]));
+            }
+            // The first process has failed, and has printed the reason.
+            _ => return Ok(child::exit_status(wait::child(first).map_err(lost)?).into()),
         }
     }
 }
 
 /// Prints the PID that the restored process has outside of its namespace, by which others can signal it.
 fn tell_number(first: i32) {
-    let inside = |pid: i32| Status::read(pid).ok().and_then(|status| status.inner_id());
     if let Some(&pid) = tree::children(first).first() {
-        let inside = inside(pid).unwrap_or(pid);
+        let inside = Status::read(pid).ok().and_then(|status| status.inner_id()).unwrap_or(pid);
         eprintln!(
             "migckpt: process {inside} has that number in a PID namespace of its own; here it is process {pid}"
         );

@@ -20,16 +20,12 @@ const FOLDER: &str = "programs";
 
 /// Gives the programs and libraries of these processes second names in `directory`, as far as that is possible.
 pub fn keep(directory: &Path, images: &[ProcessImage]) {
-    let Some(first) = images.first() else { return };
     let folder = directory.join(FOLDER);
     forget(directory);
-    let wanted = mapped(images);
-    let marks = first.supplement.marks.iter().filter(|mark| wanted.contains(mark.path.as_slice()));
-    let names: Vec<(&FileMark, PathBuf)> = marks.map(|mark| (mark, name_of(&folder, mark))).collect();
     if fs::DirBuilder::new().mode(0o700).recursive(true).create(&folder).is_err() {
         return;
     }
-    for (mark, name) in names {
+    for mark in mapped(images) {
         let path = Path::new(OsStr::from_bytes(&mark.path));
         let may = fs::metadata(path).is_ok_and(|found| {
             // A program with set-user-ID or set-group-ID must disappear when its package replaces it.
@@ -39,7 +35,7 @@ pub fn keep(directory: &Path, images: &[ProcessImage]) {
         let is_layered =
             || statfs(path).is_ok_and(|system| system.filesystem_type() == OVERLAYFS_SUPER_MAGIC);
         if may && !is_layered() {
-            let _ = fs::hard_link(path, name);
+            let _ = fs::hard_link(path, name_of(&folder, mark));
         }
     }
     // The folder is empty if no file was on the same file system.
@@ -56,10 +52,7 @@ pub fn forget(directory: &Path) {
 /// Finds the programs and libraries that have been replaced since the dump, and makes the images use the old files.
 /// Returns a line for each. `directory`: the image's directory, if it has one.
 pub fn find(directory: Option<&Path>, images: &mut [ProcessImage]) -> Vec<String> {
-    let Some(first) = images.first() else { return Vec::new() };
-    let wanted = mapped(images);
-    let marks = first.supplement.marks.iter().filter(|mark| wanted.contains(mark.path.as_slice()));
-    let replaced: Vec<FileMark> = marks.filter(|mark| is_replaced(mark)).cloned().collect();
+    let replaced: Vec<FileMark> = mapped(images).filter(|mark| is_replaced(mark)).cloned().collect();
     let mut notes = Vec::new();
     for mark in replaced {
         let kept = directory.map(|directory| {
@@ -106,14 +99,16 @@ fn use_instead(images: &mut [ProcessImage], mark: &FileMark, path: &[u8], id: (u
     }
 }
 
-/// Paths of the files that are mapped private.
-fn mapped(images: &[ProcessImage]) -> BTreeSet<Vec<u8>> {
+/// Marks of the files that are mapped private.
+fn mapped(images: &[ProcessImage]) -> impl Iterator<Item = &FileMark> {
     let vmas = images.iter().flat_map(|image| &image.mm.vmas).filter(|vma| !vma.shared);
     let files = vmas.filter_map(|vma| match &vma.backing {
-        Backing::File(file) if !file.deleted => Some(file.path.clone()),
+        Backing::File(file) if !file.deleted => Some(&file.path),
         _ => None,
     });
-    files.collect()
+    let wanted: BTreeSet<&Vec<u8>> = files.collect();
+    let marks = images.first().into_iter().flat_map(|first| &first.supplement.marks);
+    marks.filter(move |mark| wanted.contains(&mark.path))
 }
 
 fn name_of(folder: &Path, mark: &FileMark) -> PathBuf {

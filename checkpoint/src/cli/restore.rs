@@ -81,13 +81,11 @@ pub fn run(arguments: &RestoreArguments) -> Result<ExitCode, Failure> {
     }
     let are_taken = || arguments.own_pids_if_taken && images.as_deref().is_some_and(own_pids::have_strangers);
     let terminal = Foreground::of_this_program().filter(|_| !arguments.detach);
-    let (own, status) = (
-        std::process::id(),
-        match arguments.own_pids || !own_pids::may_choose() || are_taken() {
-            true => own_pids::run(|outside| restore(arguments, (&newest, &before), Some(outside))),
-            false => restore(arguments, (&newest, &before), None),
-        },
-    );
+    let own = std::process::id();
+    let status = match arguments.own_pids || !own_pids::may_choose() || are_taken() {
+        true => own_pids::run(|outside| restore(arguments, &newest, &before, Some(outside))),
+        false => restore(arguments, &newest, &before, None),
+    };
     if let Some(terminal) = terminal.filter(|_| own == std::process::id()) {
         terminal.take_back();
     }
@@ -147,7 +145,8 @@ fn prepare(
 /// Restores a process. `outside` is given if this program is the first process of a PID namespace.
 fn restore(
     arguments: &RestoreArguments,
-    (newest, before): (&Location, &Preconditions),
+    newest: &Location,
+    before: &Preconditions,
     mut outside: Option<Outside>,
 ) -> Result<ExitCode, Failure> {
     let location = Location::of(&arguments.image);
