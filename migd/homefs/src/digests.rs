@@ -74,13 +74,8 @@ impl FileState {
 
 /// Whether a file is a compiled program. People edit scripts in place.
 fn is_program(file: BorrowedFd<'_>, mode: u32) -> bool {
-    mode & libc::S_IXOTH != 0 && is_compiled(file)
-}
-
-/// Whether a file is a compiled program, a library or an object file.
-fn is_compiled(file: BorrowedFd<'_>) -> bool {
     let mut magic = [0; 4];
-    nix::sys::uio::pread(file, &mut magic, 0).is_ok() && magic == *b"\x7fELF"
+    mode & libc::S_IXOTH != 0 && nix::sys::uio::pread(file, &mut magic, 0).is_ok() && magic == *b"\x7fELF"
 }
 
 /// The caller has to act as root, as the thread that is started here keeps its ids.

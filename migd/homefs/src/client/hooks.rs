@@ -14,8 +14,7 @@ pub trait HostHooks: Send + Sync {
     /// namespace, whose request on a pipe, a terminal or a FIFO waits at home. Call [`InterruptReply::interrupted`]
     /// when the thread may come out: home then ends the wait, and the call returns `EINTR` (or the bytes that did
     /// arrive). The kernel asks once for each request.
-    fn interrupted(&self, tid: i32, reply: InterruptReply) {
-        let _ = tid;
+    fn interrupted(&self, _tid: i32, reply: InterruptReply) {
         reply.interrupted();
     }
 
@@ -32,8 +31,7 @@ pub trait HostHooks: Send + Sync {
 
     /// Whether the thread `tid`, which waits in a stat(2) or on its way to `/proc` or `/dev`, may be traced until the call has ended, so that
     /// it gets home's numbers.
-    fn may_hold(&self, tid: i32) -> Hold {
-        let _ = tid;
+    fn may_hold(&self, _tid: i32) -> Hold {
         Hold::No
     }
 

@@ -66,6 +66,7 @@ use std::io;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::sync::atomic::Ordering::SeqCst;
 use std::time::Duration;
 
 /// A host's end of one job's file system.
@@ -164,12 +165,12 @@ impl HostView {
 
     /// Notes that a signal has come from home. To be called in the order of home's messages.
     pub fn signal_comes(&self) {
-        self.streams.signals.comes();
+        self.streams.signals.fetch_add(1, SeqCst);
     }
 
     /// Notes that the guests have got such a signal.
     pub fn signal_is_passed(&self) {
-        self.streams.signals.is_passed();
+        let _ = self.streams.signals.fetch_update(SeqCst, SeqCst, |count| count.checked_sub(1));
     }
 
     /// Whether a copy of a guest's descriptor can be closed without a request.

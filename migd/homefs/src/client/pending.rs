@@ -119,10 +119,9 @@ impl Home {
 
     /// Notes that the calling thread serves a request, until [`Home::end`].
     pub fn begin(&self, request: Request<'_>) -> Arc<Waiter> {
-        let names = if request.header.opcode == op::LOOKUP {
-            Vec::new()
-        } else {
-            request.names().unwrap_or_default()
+        let names = match request.header.opcode {
+            op::LOOKUP => Vec::new(),
+            _ => request.names().unwrap_or_default(),
         };
         let waiter = Arc::new(Waiter {
             header: request.header,

@@ -10,8 +10,8 @@ type Task = Box<dyn FnOnce() + Send>;
 pub struct Worker(OnceLock<Sender<Task>>);
 
 impl Worker {
-    /// Has the thread do something. `false`: it cannot be started, and this task is left undone.
-    pub fn soon(&self, task: impl FnOnce() + Send + 'static) -> bool {
+    /// Has the thread do something. If it cannot be started, this task is left undone.
+    pub fn soon(&self, task: impl FnOnce() + Send + 'static) {
         if self.0.get().is_none() {
             let (give, take) = channel::<Task>();
             let work = move || take.into_iter().for_each(|task| task());
@@ -22,6 +22,6 @@ impl Worker {
                 }
             }
         }
-        self.0.get().is_some_and(|give| give.send(Box::new(task)).is_ok())
+        self.0.get().map(|give| give.send(Box::new(task)));
     }
 }

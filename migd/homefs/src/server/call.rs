@@ -33,7 +33,20 @@ pub(crate) enum Done {
     Later,
 }
 
-impl Call<'_> {
+impl<'a> Call<'a> {
+    /// Begins a request on this thread, with an empty reply.
+    pub fn begin(
+        shared: &'a Arc<Shared>,
+        connection: &'a Arc<Connection>,
+        thread: &'a mut Thread,
+        header: InHeader,
+        hints: &'a Hints,
+        wait: Option<Arc<Wait>>,
+    ) -> Call<'a> {
+        thread.payload.clear();
+        Call { shared, connection, thread, header, hints, wait, facts: Vec::new() }
+    }
+
     /// Acts for the caller from here on.
     pub fn assume(&self) -> Answer<()> {
         self.shared.identity.assume(self.header.uid, self.header.gid)
@@ -66,7 +79,7 @@ impl Call<'_> {
 
     /// The attributes of the directory of handles: those of the root, except for a few. They have no device, as the folder is not home's.
     pub fn stat_of_token_dir(&self) -> Answer<Stat> {
-        let root = self.shared.devices.find(self.shared.nodes.get(ROOT_ID)?.fd()?.as_fd())?.stat();
+        let root = self.shared.find_root()?.stat();
         let (inode, mode) = (u64::MAX, libc::S_IFDIR | 0o555);
         Ok(Stat { inode, shown_inode: inode, mode, links: 2, owner: (0, 0), ..root })
     }

@@ -248,19 +248,6 @@ struct Table {
     of_deputies: HashSet<u64>,
 }
 
-impl Table {
-    fn insert(&mut self, connection: Option<u64>, handle: Handle) -> Arc<Handle> {
-        let handle = Arc::new(handle);
-        if matches!(handle.kind, Kind::Regular(_)) {
-            handle.stamp.renew(handle.file.as_fd());
-        }
-        let opens = connection.map(|c| (c, 1)).into_iter().collect();
-        self.handles
-            .insert(handle.id, Entry { handle: Arc::clone(&handle), opens, opened: connection.is_some() });
-        handle
-    }
-}
-
 #[derive(Default)]
 pub struct Handles {
     table: Mutex<Table>,
@@ -292,13 +279,8 @@ impl Handles {
 
     /// The numbers of the handles that guests have opened away.
     pub fn opened_away(&self) -> Vec<u64> {
-        self.table
-            .lock()
-            .handles
-            .values()
-            .filter(|entry| !entry.handle.handed_over)
-            .map(|entry| entry.handle.id)
-            .collect()
+        let table = self.table.lock();
+        table.handles.iter().filter(|(_, entry)| !entry.handle.handed_over).map(|(id, _)| *id).collect()
     }
 
     /// Adds a handle: opened once by `connection`, or handed over and not yet opened.
@@ -308,8 +290,14 @@ impl Handles {
             return Err(Errno::ENFILE);
         }
         table.next += 1;
-        let id = table.next;
-        Ok(table.insert(connection, make(id)))
+        let handle = Arc::new(make(table.next));
+        if matches!(handle.kind, Kind::Regular(_)) {
+            handle.stamp.renew(handle.file.as_fd());
+        }
+        let opens = connection.map(|c| (c, 1)).into_iter().collect();
+        let entry = Entry { handle: Arc::clone(&handle), opens, opened: connection.is_some() };
+        table.handles.insert(handle.id, entry);
+        Ok(handle)
     }
 
     /// Counts one more open of the handle `id`.
@@ -332,9 +320,7 @@ impl Handles {
             own.1 -= 1;
         }
         entry.opens.retain(|(_, n)| *n > 0);
-        if entry.opens.is_empty() {
-            finish(table, Which::One(id));
-        }
+        finish(table, Some(id));
     }
 
     /// Ends all opens of the host behind `connection`, which is gone.
@@ -343,7 +329,7 @@ impl Handles {
         for entry in table.handles.values_mut() {
             entry.opens.retain(|(c, _)| *c != connection);
         }
-        finish(table, Which::All);
+        finish(table, None);
     }
 
     /// Keeps every handle until the matching [`Handles::unhold`].
@@ -355,12 +341,7 @@ impl Handles {
     pub fn unhold(&self) {
         let mut table = self.table.lock();
         table.holds = table.holds.saturating_sub(1);
-        finish(table, Which::All);
-    }
-
-    /// Ends all handles.
-    pub fn clear(&self) {
-        self.clear_but(|_| false);
+        finish(table, None);
     }
 
     /// Ends all handles but those that are to stay.
@@ -390,37 +371,26 @@ impl Handles {
     }
 }
 
-enum Which {
-    One(u64),
-    All,
-}
-
-/// Ends the handles of `which` that have no open left. The lock is released first, as a close may wait for a server.
-fn finish(mut table: MutexGuard<'_, Table>, which: Which) {
+/// Ends the handles that have no open left, or `only` that one. The lock is released first, as a close may wait for a server.
+fn finish(mut table: MutexGuard<'_, Table>, only: Option<u64>) {
     if table.holds > 0 {
         return;
     }
+    let Table { handles, of_deputies, on_closed, .. } = &mut *table;
     let ended = |e: &Entry| e.opened && e.opens.is_empty();
-    let gone: Vec<Entry> = match which {
-        Which::One(id) if table.handles.get(&id).is_some_and(ended) => {
-            table.handles.remove(&id).into_iter().collect()
-        }
-        Which::One(_) => Vec::new(),
-        Which::All => table.handles.extract_if(|_, e| ended(e)).map(|(_, e)| e).collect(),
+    let with_listener = |(id, entry): (u64, Entry)| {
+        let is_told = of_deputies.remove(&id) || entry.handle.handed_over;
+        (id, entry, on_closed.as_ref().filter(|_| is_told).cloned())
     };
-    let call = table.on_closed.clone();
-    let tell = |entry: Entry| {
-        let id = entry.handle.id;
-        let tell = table.of_deputies.remove(&id) || entry.handle.handed_over;
-        (entry, id, tell)
+    let gone: Vec<_> = match only {
+        Some(id) if !handles.get(&id).is_some_and(ended) => return,
+        Some(id) => handles.remove_entry(&id).into_iter().map(with_listener).collect(),
+        None => handles.extract_if(|_, e| ended(e)).map(with_listener).collect(),
     };
-    let gone: Vec<(Entry, u64, bool)> = gone.into_iter().map(tell).collect();
     drop(table);
-    for (entry, id, tell) in gone {
+    for (id, entry, listener) in gone {
         drop(entry);
-        if let (true, Some(call)) = (tell, &call) {
-            call(id);
-        }
+        listener.inspect(|listener| listener(id));
     }
 }
 

@@ -1,21 +1,21 @@
 //! The open files and working directories of a job, as home's shepherd hands them over and takes them back.
 
-use super::handles::{self, Handle, HandleKind, Kind, Position};
+use super::handles::{Handle, HandleKind, Kind, Position};
 use super::nodes::Key;
 use super::ops::token_dir;
-use super::{HomeView, Shared, places};
+use super::{HomeView, Shared};
 use crate::proto::paths::token_path;
 use crate::proto::{OF_NODE, semaphore};
 use crate::server::streams;
 use linux::semaphore::Semaphore;
 use nix::errno::Errno;
+use nix::fcntl::OFlag;
+use nix::sys::stat::Mode;
 use nix::unistd::{Whence, lseek};
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::path::PathBuf;
 use std::sync::Arc;
-
-use nix::fcntl::OFlag;
 
 /// A guard that keeps all handles as long as it lives; see [`HomeView::hold`].
 #[must_use = "handles are held only as long as this lives"]
@@ -88,7 +88,7 @@ impl HomeView {
     /// Like [`HomeView::add_handle`], but the file does not stay open: its process still runs here, and may close it. A host can
     /// open the handle, and use it after [`HomeView::fill_handle`].
     pub fn add_empty_handle(&self, file: OwnedFd, kind: HandleKind) -> io::Result<u64> {
-        let place = self.shared.reopen(&file, nix::fcntl::OFlag::O_PATH)?;
+        let place = self.shared.reopen(&file, OFlag::O_PATH)?;
         let handle = self.add_handle(file, kind)?;
         self.fill_handle(handle, place.as_fd()).map(|()| handle)
     }
@@ -123,9 +123,8 @@ impl HomeView {
             return Some(HandleKind::Place);
         }
         let handle = self.shared.handles.get(handle).ok()?;
-        let flags = nix::fcntl::fcntl(&handle.file, nix::fcntl::FcntlArg::F_GETFL).ok()?;
         Some(match &handle.kind {
-            _ if flags & libc::O_PATH != 0 => HandleKind::Place,
+            _ if handle.flags().contains(OFlag::O_PATH) => HandleKind::Place,
             Kind::Regular(at) => HandleKind::Regular { shared_position: matches!(at, Position::Shared(_)) },
             Kind::Directory(_) => HandleKind::Directory,
             Kind::Stream(_) => HandleKind::Stream,
@@ -167,19 +166,17 @@ impl HomeView {
     }
 
     /// The inode number by which hosts know a file.
-    pub fn shown_inode(&self, file: std::os::fd::BorrowedFd<'_>) -> Option<u64> {
+    pub fn shown_inode(&self, file: BorrowedFd<'_>) -> Option<u64> {
         self.shared.devices.find(file).ok().map(|found| found.shown_inode())
     }
 
     /// Has hosts close a file that they keep open for later, as a lease of fcntl(2) needs it.
-    pub fn recall(&self, file: std::os::fd::BorrowedFd<'_>) {
-        let node = self
-            .shared
-            .devices
-            .find(file)
-            .ok()
-            .and_then(|found| self.shared.nodes.number(&Key::of(&found, 0)));
-        node.inspect(|node| self.shared.leases.recall(&self.shared, *node));
+    pub fn recall(&self, file: BorrowedFd<'_>) {
+        if let Ok(found) = self.shared.devices.find(file)
+            && let Some(node) = self.shared.nodes.number(&Key::of(&found, 0))
+        {
+            self.shared.leases.recall(&self.shared, node);
+        }
     }
 
     /// Whether a guest has an fcntl(2) lease.
@@ -190,41 +187,13 @@ impl HomeView {
     /// Opens a file only for reading that the guests have open to read it. Hosts know it by this inode number.
     pub fn file_for_reading(&self, inode: u64) -> Option<OwnedFd> {
         let handle = token_dir::handle_of_inode(&self.shared, inode)?;
-        let flags = nix::fcntl::fcntl(&handle.file, nix::fcntl::FcntlArg::F_GETFL).ok()?;
-        (flags & libc::O_PATH == 0)
-            .then(|| self.shared.reopen(&handle.file, nix::fcntl::OFlag::O_RDONLY).ok())?
-    }
-
-    /// Takes the working directory that a thread of a guest had when its host last told it. `None`: the directory is
-    /// not home's, and has the same name on every node.
-    pub fn take_directory(&self, thread: i32) -> Option<OwnedFd> {
-        self.shared.places.take_directory(thread)
+        (!handle.flags().contains(OFlag::O_PATH))
+            .then(|| self.shared.reopen(&handle.file, OFlag::O_RDONLY).ok())?
     }
 
     /// The handles of the files that guests have opened away. No process outside of the job has their descriptions.
     pub fn opened_away(&self) -> Vec<u64> {
         self.shared.handles.opened_away()
-    }
-
-    /// Sets the directory that [`HomeView::take_directory`] gives.
-    pub fn set_directory(&self, thread: i32, directory: OwnedFd) {
-        self.shared.places.set_directory(thread, Some(directory));
-    }
-
-    /// Notes that a new deputy works in its maker's directory, and not in its guest's. Until a host tells that one, the next host finds
-    /// it by its name.
-    pub fn doubt_directory(&self, deputy: i32) {
-        self.shared.places.doubt_directory(deputy);
-    }
-
-    /// Forgets the working directories that hosts have told. To be called before a host is ordered to freeze its guests.
-    pub fn await_directories(&self) {
-        self.shared.places.await_directories(&self.shared.identity.family());
-    }
-
-    /// Whether a thread on this node still works in the directory that it had when a host last asked for it.
-    pub fn works_where_shown(&self, thread: i32) -> bool {
-        places::works_where_shown(&self.shared, thread)
     }
 
     /// Replaces paths of handles in a text for people by the names that their files have at home.
@@ -264,17 +233,14 @@ impl HomeView {
 
     /// The inode number under which hosts know the program of a process here.
     pub fn inode_of_program(&self, pid: i32) -> Option<u64> {
-        let flags = nix::fcntl::OFlag::O_PATH | nix::fcntl::OFlag::O_CLOEXEC;
-        let file =
-            nix::fcntl::open(format!("/proc/{pid}/exe").as_str(), flags, nix::sys::stat::Mode::empty())
-                .ok()?;
-        self.shared.devices.find(file.as_fd()).ok().map(|found| found.shown_inode())
+        let flags = OFlag::O_PATH | OFlag::O_CLOEXEC;
+        let file = nix::fcntl::open(format!("/proc/{pid}/exe").as_str(), flags, Mode::empty()).ok()?;
+        self.shown_inode(file.as_fd())
     }
 
     /// Ends all handles at once.
     pub fn release_all(&self) {
-        self.shared.streams.cancel_waits(|_| true);
-        self.shared.handles.clear();
+        self.release_unless(|_| false);
         self.shared.leases.recall_all(&self.shared);
     }
 
@@ -291,7 +257,7 @@ impl HomeView {
         self.release_unless(|handle| Some(handle.id) == kept || handle.is_only_read());
     }
 
-    fn release_unless(&self, stays: impl Fn(&handles::Handle) -> bool) {
+    fn release_unless(&self, stays: impl Fn(&Handle) -> bool) {
         self.shared.streams.cancel_waits(|_| true);
         self.shared.handles.clear_but(stays);
     }

@@ -55,8 +55,8 @@ use self::leases::Leases;
 use self::nodes::fd_cache::FdCache;
 use self::nodes::{Nodes, removed};
 use self::thread::{Pool, Thread};
-use crate::devices::Devices;
-use crate::proto::fuse::{Answer, Request, op};
+use crate::devices::{Devices, Found};
+use crate::proto::fuse::{Answer, ROOT_ID, Request, op};
 use crate::proto::{self, Purpose, ToHome, ToHost, Wire, paths};
 use checkpoint::series::journal::{FileId, Journal, Undone};
 use linux::proc::status::Status;
@@ -322,11 +322,9 @@ impl HomeView {
 
 impl Drop for HomeView {
     fn drop(&mut self) {
-        self.shared
-            .connections
-            .all()
-            .iter()
-            .for_each(|connection| _ = self.shared.connections.remove(connection.id));
+        for connection in self.shared.connections.all() {
+            self.shared.connections.remove(connection.id);
+        }
         self.release_all();
         self.shared.workers.close();
         self.shared.streams.close();
@@ -360,6 +358,10 @@ impl Shared {
     pub fn reopen(&self, fd: impl AsFd, flags: OFlag) -> Answer<OwnedFd> {
         let flags = flags | OFlag::O_CLOEXEC | OFlag::O_NOCTTY;
         nix::fcntl::openat(self.descriptors.as_fd(), number(fd).as_str(), flags, Mode::empty())
+    }
+
+    fn find_root(&self) -> Answer<Found> {
+        self.devices.find(self.nodes.get(ROOT_ID)?.fd()?.as_fd())
     }
 
     /// The path that an open file has at home.

@@ -5,16 +5,15 @@
 //! them moves. Until the host has looked, home holds back answers by which a guest could learn of the move another way
 //! ([`Moves::settle`]).
 
-use super::Shared;
 use super::leases::new_inotify;
 use super::places::{self, Confirmed, Place};
+use super::{Shared, number};
 use crate::proto::ToHost;
 use crate::proto::fuse::{Answer, Reader};
 use crate::proto::paths::{Goal, removed_path};
 use parking_lot::{Condvar, Mutex};
 use std::collections::VecDeque;
-use std::ffi::CString;
-use std::os::fd::{AsFd, AsRawFd, OwnedFd};
+use std::os::fd::{AsFd, OwnedFd};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
@@ -268,9 +267,8 @@ impl Watch {
     }
 
     fn add(&self, directory: &OwnedFd, mask: u32) {
-        if let Ok(path) = CString::new(format!("/proc/self/fd/{}", directory.as_raw_fd()))
-            // An error is a limit of the machine's. A move of this directory is then seen when something else happens.
-            && let Ok(mark) = inotify::add(self.file.as_fd(), &path, mask | libc::IN_ONLYDIR)
+        // An error is a limit of the machine's. A move of this directory is then seen when something else happens.
+        if let Ok(mark) = inotify::add(self.file.as_fd(), &number(directory).path(), mask | libc::IN_ONLYDIR)
         {
             self.marks.lock().0.insert(mark);
         }
@@ -284,8 +282,7 @@ impl Watch {
 
     /// Removes the watches that were not added again.
     fn end_others(&self) {
-        let mut marks = self.marks.lock();
-        let (new, old) = &mut *marks;
+        let (new, old) = &mut *self.marks.lock();
         for mark in old.difference(new) {
             // The watch may have gone with its directory.
             let _ = inotify::remove(self.file.as_fd(), *mark);

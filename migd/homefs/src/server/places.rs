@@ -12,18 +12,17 @@
 use super::call::Call;
 use super::handles::Kind;
 use super::nodes::{Body, Key, Node};
-use super::{Shared, number};
+use super::{HomeView, Shared, number};
 use crate::devices::Found;
 use crate::proto::fuse::{Answer, ROOT_ID};
 use crate::proto::paths::Goal;
 use crate::proto::{Entry, Stat};
-use foldhash::HashMap;
+use foldhash::{HashMap, HashSet};
 use parking_lot::Mutex;
 use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::ffi::OsStrExt;
 use std::sync::Arc;
 
-use foldhash::HashSet;
 use linux::rights::assume_own;
 use nix::dir::Dir;
 use nix::errno::Errno;
@@ -49,8 +48,8 @@ pub struct Places {
     /// Working directories as hosts have told them, by the threads' numbers at home. `None`: the directory has to be found by its
     /// name. A thread without an entry works where it does on this node.
     directories: Mutex<HashMap<i32, Option<OwnedFd>>>,
-    /// Working directories that threads on this node had when hosts last asked for them: mount, device and inode.
-    shown: Mutex<HashMap<i32, (u64, u64, u64)>>,
+    /// Working directories that threads on this node had when hosts last asked for them.
+    shown: Mutex<HashMap<i32, Key>>,
 }
 
 impl Places {
@@ -70,21 +69,40 @@ impl Places {
             directories.insert(thread, directory);
         }
     }
+}
 
+impl HomeView {
+    /// Takes the working directory that a thread of a guest had when its host last told it. `None`: the directory is
+    /// not home's, and has the same name on every node.
     pub fn take_directory(&self, thread: i32) -> Option<OwnedFd> {
-        self.directories.lock().remove(&thread)?
+        self.shared.places.directories.lock().remove(&thread)?
     }
 
-    /// Has a thread's directory found by its name, unless a host has told it.
-    pub fn doubt_directory(&self, thread: i32) {
-        self.directories.lock().entry(thread).or_default();
+    /// Sets the directory that [`HomeView::take_directory`] gives.
+    pub fn set_directory(&self, thread: i32, directory: OwnedFd) {
+        self.shared.places.set_directory(thread, Some(directory));
     }
 
-    /// Forgets what hosts have told. The directories of these threads are found by their names until a host tells them again.
-    pub fn await_directories(&self, threads: &[i32]) {
-        let mut directories = self.directories.lock();
-        directories.retain(|thread, _| threads.contains(thread));
+    /// Notes that a new deputy works in its maker's directory, and not in its guest's. Until a host tells that one, the next host finds
+    /// it by its name.
+    pub fn doubt_directory(&self, deputy: i32) {
+        self.shared.places.directories.lock().entry(deputy).or_default();
+    }
+
+    /// Forgets the working directories that hosts have told. Those of the deputies are found by their names until a host tells them
+    /// again. To be called before a host is ordered to freeze its guests.
+    pub fn await_directories(&self) {
+        let family = self.shared.identity.family();
+        let mut directories = self.shared.places.directories.lock();
+        directories.retain(|thread, _| family.contains(thread));
         directories.values_mut().for_each(|directory| *directory = None);
+    }
+
+    /// Whether a thread on this node still works in the directory that it had when a host last asked for it.
+    pub fn works_where_shown(&self, thread: i32) -> bool {
+        let shown = self.shared.places.shown.lock().get(&thread).copied();
+        let now = || Some(key(&self.shared.devices.find(own_directory(thread).ok()?.as_fd()).ok()?));
+        shown.is_some() && shown == now()
     }
 }
 
@@ -110,7 +128,7 @@ pub(super) fn open(shared: &Shared, goal: Goal) -> Answer<OwnedFd> {
             let found = shared.devices.find(directory.as_fd())?;
             let mut shown = shared.places.shown.lock();
             if shown.len() < MAX_DIRECTORIES {
-                shown.insert(thread, identity(&found));
+                shown.insert(thread, key(&found));
             }
             Ok(directory)
         }
@@ -121,13 +139,6 @@ pub(super) fn open(shared: &Shared, goal: Goal) -> Answer<OwnedFd> {
 fn own_directory(thread: i32) -> Answer<OwnedFd> {
     let flags = OFlag::O_PATH | OFlag::O_DIRECTORY | OFlag::O_CLOEXEC;
     nix::fcntl::open(format!("/proc/{thread}/cwd").as_str(), flags, Mode::empty())
-}
-
-/// Whether a thread on this node still works in the directory that it had when a host last asked for it.
-pub(super) fn works_where_shown(shared: &Shared, thread: i32) -> bool {
-    let shown = shared.places.shown.lock().get(&thread).copied();
-    let now = || Some(identity(&shared.devices.find(own_directory(thread).ok()?.as_fd()).ok()?));
-    shown.is_some() && shown == now()
 }
 
 /// Records the new name of a file at home, if hosts know the file.
@@ -154,7 +165,7 @@ impl Confirmed {
         mut file: OwnedFd,
         seen: impl Fn(&OwnedFd, usize),
     ) -> Answer<bool> {
-        let root = key(&shared.devices.find(shared.nodes.get(ROOT_ID)?.fd()?.as_fd())?);
+        let root = key(&shared.find_root()?);
         let number = |key: Key| if key == root { Some(ROOT_ID) } else { shared.nodes.number(&key) };
         let (mut way, mut found) = (Vec::new(), shared.devices.find(file.as_fd())?);
         seen(&file, 0);
@@ -192,41 +203,27 @@ struct Step {
     removed: bool,
 }
 
-/// The way of a thread that follows a link.
-pub(super) struct Walk {
-    goal: Goal,
-    place: Arc<Place>,
-}
+/// The goal and the way of a thread that follows a link.
+type Walk = (Goal, Arc<Place>);
 
-/// Numbers that distinguish a directory from all others, and from itself in another mount: mount, device and inode.
-fn identity(found: &Found) -> (u64, u64, u64) {
-    (found.mount(), found.dev(), found.own_number())
-}
-
+/// The key that distinguishes a directory from all others, and from itself in another mount.
 fn key(found: &Found) -> Key {
-    let (mount, dev, ino) = identity(found);
-    Key { view: 0, mount, dev, ino }
+    Key::of(found, 0)
 }
 
 impl Place {
-    /// Climbs from the directory `file` to the root; `EXDEV` if the root is not above it.
-    pub fn of(shared: &Shared, file: OwnedFd) -> Answer<Place> {
-        Place::climb(shared, file, |_, _| {})
-    }
-
-    /// Like [`Place::of`]. Calls `seen` with each directory, and with its number of levels above the first one, before
-    /// the directory's own place is looked up.
-    pub fn climb(shared: &Shared, file: OwnedFd, mut seen: impl FnMut(&OwnedFd, usize)) -> Answer<Place> {
-        let root = identity(&shared.devices.find(shared.nodes.get(ROOT_ID)?.fd()?.as_fd())?);
+    /// Climbs from the directory `file` to the root; `EXDEV` if the root is not above it. Calls `seen` with each directory, and with
+    /// its number of levels above the first one, before the directory's own place is looked up.
+    pub fn climb(shared: &Shared, mut file: OwnedFd, seen: impl Fn(&OwnedFd, usize)) -> Answer<Place> {
+        let root = key(&shared.find_root()?);
         let mut steps = Vec::new();
-        let mut file = file;
         let mut found = shared.devices.find(file.as_fd())?;
         seen(&file, 0);
-        while identity(&found) != root {
+        while key(&found) != root {
             let above = climb(shared, &file)?;
             seen(&above, steps.len() + 1);
             let found_above = shared.devices.find(above.as_fd())?;
-            if identity(&found_above) == identity(&found) || steps.len() == DEEPEST {
+            if key(&found_above) == key(&found) || steps.len() == DEEPEST {
                 return Err(Errno::EXDEV);
             }
             let (name, removed) = name_in(shared, &above, &file, &found)?;
@@ -304,7 +301,7 @@ fn name_in(shared: &Shared, above: &OwnedFd, file: &OwnedFd, found: &Found) -> A
     let flags = OFlag::O_PATH | OFlag::O_NOFOLLOW | OFlag::O_CLOEXEC;
     let named = nix::fcntl::openat(above, name, flags, Mode::empty()).ok();
     let named = named.and_then(|named| shared.devices.find(named.as_fd()).ok());
-    let is_its_own = named.is_some_and(|named| identity(&named) == identity(found));
+    let is_its_own = named.is_some_and(|named| key(&named) == key(found));
     Ok((if is_its_own { name } else { without }.to_vec(), !is_its_own))
 }
 
@@ -323,12 +320,12 @@ fn entry_of(shared: &Shared, above: &OwnedFd, found: &Found) -> Answer<Vec<u8>> 
 pub(super) fn link(call: &Call<'_>, goal: Goal, up: usize) -> Answer<Entry> {
     // The link of a long way leads to another one. An earlier walk may have ended unseen, and its goal be elsewhere by now.
     if up == 0 || led(call).is_none_or(|(other, _)| other != goal) {
-        let place = Arc::new(Place::of(call.shared, open(call.shared, goal)?)?);
+        let place = Arc::new(Place::climb(call.shared, open(call.shared, goal)?, |_, _| {})?);
         let mut walks = call.shared.places.walks.lock();
         if walks.len() >= MAX_WALKS {
             walks.clear();
         }
-        walks.insert((call.connection.id, call.header.pid), Walk { goal, place });
+        walks.insert((call.connection.id, call.header.pid), (goal, place));
     }
     let (number, kind) = match goal {
         Goal::Handle(handle) => (handle, 0),
@@ -347,7 +344,7 @@ pub(super) fn link(call: &Call<'_>, goal: Goal, up: usize) -> Answer<Entry> {
 /// The attributes of a link that the calling thread is about to follow: those of the root, except for a few. The size
 /// is the number by which hosts know the directory, so that a host sees whether a process is there already.
 pub(super) fn stat_of_link(call: &Call<'_>) -> Answer<Stat> {
-    let root = call.shared.devices.find(call.shared.nodes.get(ROOT_ID)?.fd()?.as_fd())?.stat();
+    let root = call.shared.find_root()?.stat();
     let directory = led(call).and_then(|(_, place)| place.above(call.shared, place.steps.len()));
     Ok(Stat { mode: libc::S_IFLNK | 0o777, links: 1, size: directory.unwrap_or(0), ..root })
 }
@@ -359,10 +356,8 @@ pub(super) fn read_link(call: &Call<'_>, goal: Goal, up: usize) -> Answer<Vec<u8
 }
 
 /// The goal and the way of the calling thread, if it is led.
-fn led(call: &Call<'_>) -> Option<(Goal, Arc<Place>)> {
-    let walks = call.shared.places.walks.lock();
-    let walk = walks.get(&(call.connection.id, call.header.pid))?;
-    Some((walk.goal, Arc::clone(&walk.place)))
+fn led(call: &Call<'_>) -> Option<Walk> {
+    call.shared.places.walks.lock().get(&(call.connection.id, call.header.pid)).cloned()
 }
 
 /// Stops leading the calling thread.
@@ -389,11 +384,7 @@ pub(super) fn step(call: &Call<'_>, parent: u64, name: &[u8]) -> Answer<Option<E
 pub(super) fn arrive(call: &Call<'_>, id: u64) -> Option<Goal> {
     let (goal, place) = led(call)?;
     end(call);
-    let is_there = match place.steps.last() {
-        None => id == ROOT_ID,
-        Some(step) => call.shared.nodes.number(&key(&step.found)) == Some(id),
-    };
-    is_there.then_some(goal)
+    (place.above(call.shared, place.steps.len()) == Some(id)).then_some(goal)
 }
 
 #[cfg(test)]

@@ -71,11 +71,8 @@ impl Thread {
     pub fn new() -> std::io::Result<Thread> {
         rights::assume_own();
         nix::sched::unshare(CloneFlags::CLONE_FS)?;
-        let mut blocked = SigSet::empty();
-        for signal in [Signal::SIGPIPE, Signal::SIGTTIN, Signal::SIGTTOU, Signal::SIGXFSZ] {
-            blocked.add(signal);
-        }
-        blocked.thread_block()?;
+        SigSet::from_iter([Signal::SIGPIPE, Signal::SIGTTIN, Signal::SIGTTOU, Signal::SIGXFSZ])
+            .thread_block()?;
         thread_kick::accept()?;
         let wake = Wake {
             tid: nix::unistd::gettid().as_raw(),
@@ -93,25 +90,13 @@ impl Thread {
         }
     }
 
-    /// A handle by which other threads wake this one.
-    pub fn wake(&self) -> Arc<Wake> {
-        Arc::clone(&self.wake)
-    }
-
     /// Waits for one of `events` on `fd` (or an error there), for at most `timeout`. `EINTR` if the
     /// thread was woken instead.
     pub fn wait_for(&self, fd: impl AsFd, events: PollFlags, timeout: Option<Duration>) -> Answer<PollFlags> {
-        let timeout = match timeout {
-            Some(t) => PollTimeout::try_from(t).unwrap_or(PollTimeout::MAX),
-            None => PollTimeout::NONE,
-        };
+        let timeout = timeout.map_or(PollTimeout::NONE, |time| time.try_into().unwrap_or(PollTimeout::MAX));
         let event = self.wake.event.as_fd();
         let mut set = [PollFd::new(fd.as_fd(), events), PollFd::new(event, PollFlags::POLLIN)];
-        match poll(&mut set, timeout) {
-            Err(Errno::EINTR) => return Err(Errno::EINTR),
-            Err(errno) => return Err(errno),
-            Ok(_) => {}
-        }
+        poll(&mut set, timeout)?;
         if set[1].revents().is_some_and(|e| !e.is_empty()) {
             let _ = self.wake.event.read();
             return Err(Errno::EINTR);
@@ -152,7 +137,7 @@ impl Wait {
 
     /// Records that `thread` waits for the request from here until [`Wait::leave`].
     pub fn enter(&self, thread: &Thread) {
-        *self.waiter.lock() = Some(thread.wake());
+        *self.waiter.lock() = Some(Arc::clone(&thread.wake));
     }
 
     /// Records that the wait of `thread` is over.

@@ -68,11 +68,8 @@ impl Work {
             }
             let Some(thread) = here else {
                 if self.hints.purpose == Purpose::WriteBehind {
-                    lost_data::note(
-                        &self.shared,
-                        Request { header: self.header, body: &self.body },
-                        Errno::EIO,
-                    );
+                    let write = Request { header: self.header, body: &self.body };
+                    lost_data::note(&self.shared, write, Errno::EIO);
                 }
                 return refuse(&self.shared, &self.connection, self.header.unique);
             };
@@ -86,16 +83,7 @@ impl Work {
         if shared.nodes.are_crowded() {
             shared.connections.tell(&ToHost::Crowded);
         }
-        thread.payload.clear();
-        let mut call = Call {
-            shared: &shared,
-            connection: &connection,
-            thread,
-            header,
-            hints: &hints,
-            wait,
-            facts: Vec::new(),
-        };
+        let mut call = Call::begin(&shared, &connection, thread, header, &hints, wait);
         match call.run_as_let_in(Request { header, body: &body }) {
             Ok(Done::Later) => {}
             Ok(Done::Now(outcome)) => call.reply(Ok(outcome)),

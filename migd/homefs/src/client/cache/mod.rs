@@ -245,11 +245,8 @@ impl Cache {
     /// The attributes of a file whose pages in the kernel are known to be right.
     pub fn stat_of_pages(&self, node: u64) -> Option<Stat> {
         let state = self.state.lock();
-        state.stat(node).filter(|_| {
-            state
-                .version(node)
-                .is_some_and(|version| state.node(node).and_then(|it| it.pages) == Some(version))
-        })
+        let pages = state.node(node)?.pages?;
+        state.stat(node).filter(|_| state.version(node) == Some(pages))
     }
 
     /// Notes that the kernel reads pages of a file. Returns whether home tells of its next change.

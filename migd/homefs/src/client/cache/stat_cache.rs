@@ -59,19 +59,15 @@ impl StatCaches {
     }
 
     pub fn show(&self, stat: &Stat) {
-        self.0
-            .lock()
-            .stat_cache
-            .as_ref()
-            .and_then(|stat_cache| stat_entry_of(stat).map(|stat_entry| stat_cache.show(&stat_entry)));
+        if let Some(stat_cache) = &self.0.lock().stat_cache {
+            stat_entry_of(stat).inspect(|entry| stat_cache.show(entry));
+        }
     }
 
     pub fn hide(&self, stat: &Stat) {
-        self.0
-            .lock()
-            .stat_cache
-            .as_ref()
-            .and_then(|stat_cache| stat_entry_of(stat).map(|stat_entry| stat_cache.hide(&stat_entry)));
+        if let Some(stat_cache) = &self.0.lock().stat_cache {
+            stat_entry_of(stat).inspect(|entry| stat_cache.hide(entry));
+        }
     }
 
     /// Says whether a reason holds.

@@ -355,11 +355,11 @@ impl State {
         }
         let Some(facts) = self.holder.recall(object) else { return };
         for (name, known) in facts.names {
-            if let Some((found, is_folder)) =
-                known.node.and_then(|found| Some((found, self.unlink(found, node, &name)?)))
+            if let Some(found) = known.node
+                && self.unlink(found, node, &name)
             {
                 // Home hears of a folder's removal only when nobody has it open.
-                is_folder.then(|| self.recall(Object::attributes(found)));
+                self.recall(Object::attributes(found));
             }
             if known.is_in_kernel && self.nodes.contains_key(&node) {
                 self.effects.expired.push((node, name));
@@ -382,11 +382,11 @@ impl State {
     }
 
     /// Takes a name from its node. Returns whether that is a folder.
-    fn unlink(&mut self, node: u64, folder: u64, name: &[u8]) -> Option<bool> {
+    fn unlink(&mut self, node: u64, folder: u64, name: &[u8]) -> bool {
         self.released.push(node);
-        let node = self.nodes.get_mut(&node)?;
+        let Some(node) = self.nodes.get_mut(&node) else { return false };
         node.names.retain(|(of, other)| (*of, &other[..]) != (folder, name));
-        Some(node.is_folder)
+        node.is_folder
     }
 
     fn release(&mut self, node: u64, count: u64) {

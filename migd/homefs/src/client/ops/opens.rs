@@ -35,17 +35,12 @@ pub fn open(call: &Call<'_>) -> Answer<()> {
         Some(opened) => opened,
         None => {
             let prefetches = may_know && !is_folder && opener.is_some();
-            let walks =
-                prefetches.then(|| view.libraries.take_walks().unwrap_or_else(|| view.cache.miss_open(node)));
-            ask(
-                call,
-                Hints {
-                    pages: view.cache.pages(node),
-                    wants_list: lacks_list,
-                    walks: walks.unwrap_or_default(),
-                    ..Hints::default()
-                },
-            )?
+            let walks = match prefetches {
+                true => view.libraries.take_walks().unwrap_or_else(|| view.cache.miss_open(node)),
+                false => Vec::new(),
+            };
+            let pages = view.cache.pages(node);
+            ask(call, Hints { pages, wants_list: lacks_list, walks, ..Hints::default() })?
         }
     };
     give(call, None, opened, opener, open)

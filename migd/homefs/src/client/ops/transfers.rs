@@ -117,11 +117,8 @@ pub fn write(call: &Call<'_>) -> Answer<()> {
         return Ok(());
     }
     view.write_behind.tell(write.fh, written.room);
-    drop_pages(
-        call,
-        &file,
-        TransferIn { offset: written.end.map_or(write.offset, |end| end - i64::from(written.size)), ..write },
-    );
+    let offset = written.end.map_or(write.offset, |end| end - i64::from(written.size));
+    drop_pages(call, &file, TransferIn { offset, ..write });
     file.state().append_end = written.end;
     match written.end.is_some_and(|end| end != write.offset + i64::from(written.size)) {
         true => call.settled(|| appends::correct_position(call, &file, answer)),
@@ -148,10 +145,8 @@ fn lone_number(bytes: &[u8]) -> Option<i32> {
 pub fn copy(call: &Call<'_>) -> Answer<()> {
     let copy: CopyFileRangeIn = call.request.arguments()?;
     call.view.open_files.get(copy.fh_out).inspect(|target| target.state().is_written = true);
-    call.forward(offsets(
-        call,
-        call.view.shares_position(copy.fh_in) || call.view.shares_position(copy.fh_out),
-    ))
+    let shares_position = call.view.shares_position(copy.fh_in) || call.view.shares_position(copy.fh_out);
+    call.forward(offsets(call, shares_position))
 }
 
 /// The hints for a file whose position may be shared, as in `{ mosrun a & b; } >out`. Each request names an offset, whether the

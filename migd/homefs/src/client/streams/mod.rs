@@ -21,7 +21,8 @@ use std::time::Instant;
 
 #[derive(Default)]
 pub struct Streams {
-    pub signals: PendingSignals,
+    /// The number of signals from home that the guests have yet to get.
+    pub signals: AtomicUsize,
     pub readiness: Readiness,
 }
 
@@ -49,31 +50,13 @@ pub fn write(call: &Call<'_>) -> Answer<Outcome> {
     result
 }
 
-/// The number of signals from home that the guests of a host have yet to get.
-#[derive(Default)]
-pub struct PendingSignals(AtomicUsize);
-
-impl PendingSignals {
-    pub fn comes(&self) {
-        self.0.fetch_add(1, Ordering::SeqCst);
-    }
-
-    pub fn is_passed(&self) {
-        let _ = self.0.fetch_update(Ordering::SeqCst, Ordering::SeqCst, |count| count.checked_sub(1));
-    }
-
-    pub fn is_any(&self) -> bool {
-        self.0.load(Ordering::SeqCst) > 0
-    }
-}
-
 /// Waits on the host until a thread cannot run on without its signals (`server/streams/ends.rs`). The freeze in which guests
 /// get a signal may be waiting for this very read, so the wait has a limit.
 fn await_passed(view: &HostView, tid: i32) {
     let (begun, signals) = (Instant::now(), &view.streams.signals);
-    while signals.is_any() && !is_stopped_by_others(tid, true) {
+    while signals.load(Ordering::SeqCst) > 0 && !is_stopped_by_others(tid, true) {
         if begun.elapsed() > 2 * LONGEST {
-            signals.0.store(0, Ordering::SeqCst);
+            signals.store(0, Ordering::SeqCst);
         }
         std::thread::sleep(LOOK_EVERY);
     }

@@ -11,7 +11,7 @@ use crate::server::{Shared, number};
 use checkpoint::ranges::{self, Ranges};
 use checkpoint::series::journal::{Attributes, Contents, Entry, MOST_BYTES, Note, Touched, Undo, Version};
 use nix::errno::Errno;
-use nix::fcntl::{AT_FDCWD, FallocateFlags, FcntlArg, OFlag, fcntl, openat, readlinkat, renameat};
+use nix::fcntl::{AT_FDCWD, FallocateFlags, OFlag, openat, readlinkat, renameat};
 use nix::sys::stat::Mode;
 
 use parking_lot::MutexGuard;
@@ -233,12 +233,8 @@ impl Noting<'_> {
                 self.add(Entry::Takes(self.path_to(&name)?, file.1.id), &[])?;
                 let (id, is_regular) = (file.1.id, file.1.kind() == libc::S_IFREG);
                 self.note_removal(&name, file)?;
-                self.held = self
-                    .state
-                    .generations
-                    .iter()
-                    .any(|one| is_regular && one.held.contains(&id))
-                    .then_some(name);
+                let is_held = is_regular && self.state.generations.iter().any(|one| one.held.contains(&id));
+                self.held = is_held.then_some(name);
                 Ok(())
             }
             Change::Rename { from, to, exchanges } => {
@@ -249,10 +245,8 @@ impl Noting<'_> {
                 }
                 self.add(Entry::Takes(self.path_to(&from)?, moved.id), &[])?;
                 other.filter(|_| !exchanges).map_or(Ok(()), |replaced| self.note_removal(&to, replaced))?;
-                self.add(
-                    Entry::Pending(self.of_name(&from, Undo::Rename(self.path_to(&to)?, exchanges))?),
-                    &[],
-                )
+                let undo = Undo::Rename(self.path_to(&to)?, exchanges);
+                self.add(Entry::Pending(self.of_name(&from, undo)?), &[])
             }
         }
     }
@@ -264,12 +258,7 @@ impl Noting<'_> {
             Some(&Some(number)) => (number, false),
             None => (self.give_number(&found), true),
         };
-        let is_given = match &file {
-            NodeFd::Handle(handle) if handle.handed_over => {
-                fcntl(&handle.file, FcntlArg::F_GETFL)? & libc::O_ACCMODE != libc::O_RDONLY
-            }
-            _ => false,
-        };
+        let is_given = matches!(&file, NodeFd::Handle(it) if it.handed_over && it.access() != libc::O_RDONLY);
         let Changed { touched, length, kept } = &mut self.generation().changed[number];
         let is_ours = touched.version == found.version();
         touched.version = if is_ours { Version::Any } else { Version::OfOthers };

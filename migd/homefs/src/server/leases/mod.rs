@@ -154,10 +154,9 @@ impl Leases {
     ) {
         let mut state = self.0.lock();
         reply.recalls = state.send_recalls(shared, Some(connection.id));
-        reply
-            .facts
-            .iter_mut()
-            .for_each(|(lease, _)| *lease = lease.filter(|lease| state.grantor.holds(*lease)));
+        for (lease, _) in &mut reply.facts {
+            lease.take_if(|lease| !state.grantor.holds(*lease));
+        }
         connection.send_frame(proto::encode(&ToHost::Reply(Box::new(reply)), &[payload]), is_awaited);
     }
 

@@ -47,16 +47,14 @@ impl WatchLimit {
     /// Takes a large part, if one is free and would help.
     pub fn raise(&mut self) {
         if self.large.is_none() && self.most() < MOST {
-            self.large = permit("watches", LARGE_JOBS);
+            self.large = (0..LARGE_JOBS).find_map(permit);
         }
     }
 }
 
-/// Takes one of `count` names. The kernel frees it when this process ends.
-fn permit(kind: &str, count: usize) -> Option<UnixDatagram> {
-    let take =
-        |number| UnixDatagram::bind_addr(&SocketAddr::from_abstract_name(format!("migd-{kind}-{number}"))?);
-    (0..count).find_map(|number| take(number).ok())
+/// Takes the permit with this number. The kernel frees its name when this process ends.
+fn permit(number: usize) -> Option<UnixDatagram> {
+    UnixDatagram::bind_addr(&SocketAddr::from_abstract_name(format!("migd-watches-{number}")).ok()?).ok()
 }
 
 fn limit(name: &str) -> Option<usize> {

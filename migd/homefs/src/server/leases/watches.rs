@@ -168,10 +168,8 @@ impl Watches {
     /// The watch of a node, which begins now if there is none.
     pub fn add(&mut self, node: &Node) -> Option<&mut Watch> {
         if !self.by_node.contains(&node.id) {
-            let descriptor = self.listen(
-                node,
-                OF_FILE | if node.kind == libc::S_IFDIR { OF_NAMES } else { libc::IN_CLOSE_WRITE },
-            )?;
+            let of_kind = if node.kind == libc::S_IFDIR { OF_NAMES } else { libc::IN_CLOSE_WRITE };
+            let descriptor = self.listen(node, OF_FILE | of_kind)?;
             let stamp = node.device?.hides_some_changes().then(|| stamp(node));
             self.by_descriptor.entry(descriptor).or_default().push(node.id);
             self.by_node.put(

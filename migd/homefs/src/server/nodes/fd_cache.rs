@@ -12,7 +12,7 @@
 //! the room of a removed file must be free at once.
 
 use crate::proto::fuse::{Answer, errno_of};
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use std::os::fd::{AsFd, OwnedFd};
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -29,7 +29,7 @@ use nix::sys::stat::Mode;
 const MOST: usize = 16384;
 
 /// State that all descriptors of a view share.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct FdCache {
     /// A descriptor in each mount, for opening by handle; absent where that does not work.
     mounts: Mutex<HashMap<u64, Option<Arc<OwnedFd>>>>,
@@ -51,17 +51,7 @@ impl FdCache {
     /// A cache for a process that may have `descriptors`.
     pub fn new(descriptors: u64) -> Arc<FdCache> {
         let limit = usize::try_from(descriptors / 2).unwrap_or(MOST).min(MOST);
-        Arc::new(FdCache {
-            mounts: Mutex::default(),
-            open: Mutex::default(),
-            brief: Mutex::default(),
-            closing: Mutex::default(),
-            clock: AtomicU64::new(0),
-            limit: AtomicUsize::new(limit),
-            eighth: (descriptors / 8) as usize,
-            handles: AtomicUsize::new(0),
-            next_try: AtomicUsize::new(0),
-        })
+        Arc::new(FdCache { limit: limit.into(), eighth: (descriptors / 8) as usize, ..FdCache::default() })
     }
 
     /// Sets how many descriptors are kept open.
@@ -95,26 +85,18 @@ impl FdCache {
     }
 
     pub fn open(&self) -> usize {
-        self.opened().len()
-    }
-
-    fn opened(&self) -> MutexGuard<'_, HashSet<u64>> {
-        self.open.lock()
+        self.open.lock().len()
     }
 
     /// The nodes whose descriptors are open.
     pub fn nodes(&self) -> Vec<u64> {
-        self.opened().iter().copied().collect()
-    }
-
-    fn brief(&self) -> MutexGuard<'_, Vec<u64>> {
-        self.brief.lock()
+        self.open.lock().iter().copied().collect()
     }
 
     /// Has `close` called for each node with a brief descriptor. No other caller returns meanwhile.
     pub fn close_brief(&self, close: impl Fn(u64)) {
         let _closing = self.closing.lock();
-        let nodes = std::mem::take(&mut *self.brief());
+        let nodes = std::mem::take(&mut *self.brief.lock());
         nodes.into_iter().for_each(close);
     }
 
@@ -171,7 +153,7 @@ pub struct CachedFd {
 impl CachedFd {
     /// Keeps `file`, which was reached by `mount`.
     pub fn new(fd_cache: &Arc<FdCache>, node: u64, mount: u64, file: OwnedFd) -> CachedFd {
-        fd_cache.opened().insert(node);
+        fd_cache.open.lock().insert(node);
         CachedFd {
             node,
             fd_cache: Arc::clone(fd_cache),
@@ -194,9 +176,9 @@ impl CachedFd {
     }
 
     fn note_open(&self) {
-        self.fd_cache.opened().insert(self.node);
+        self.fd_cache.open.lock().insert(self.node);
         if self.is_brief {
-            self.fd_cache.brief().push(self.node);
+            self.fd_cache.brief.lock().push(self.node);
         }
     }
 
@@ -217,10 +199,7 @@ impl CachedFd {
             return Ok(Arc::clone(open));
         }
         let handle = self.handle.get().and_then(Option::as_ref).ok_or(Errno::ESTALE)?;
-        let anchor = {
-            let mounts = self.fd_cache.mounts.lock();
-            mounts.get(&self.mount).cloned().flatten().ok_or(Errno::ESTALE)?
-        };
+        let anchor = self.fd_cache.mounts.lock().get(&self.mount).cloned().flatten().ok_or(Errno::ESTALE)?;
         let flags = libc::O_PATH | libc::O_NOFOLLOW;
         let opened =
             with_capabilities(|| file_handle::open(anchor.as_fd(), handle, flags)).map_err(errno_of)?;
@@ -256,7 +235,7 @@ impl CachedFd {
     /// Closes the descriptor of a file that need not be found again.
     pub fn give_up(&self) {
         let mut file = self.file.lock();
-        self.fd_cache.opened().remove(&self.node);
+        self.fd_cache.open.lock().remove(&self.node);
         let taken = file.take();
         // The removal of a large file takes its time.
         drop(file);
@@ -278,7 +257,7 @@ impl CachedFd {
             return false;
         }
         *file = None;
-        self.fd_cache.opened().remove(&self.node);
+        self.fd_cache.open.lock().remove(&self.node);
         true
     }
 }
@@ -296,7 +275,7 @@ fn is_successor(new: &OwnedFd, old: &OwnedFd) -> bool {
 impl Drop for CachedFd {
     fn drop(&mut self) {
         if self.file.lock().is_some() {
-            self.fd_cache.opened().remove(&self.node);
+            self.fd_cache.open.lock().remove(&self.node);
         }
     }
 }
@@ -309,10 +288,10 @@ mod tests {
     fn staying(nodes_can_be_closed: bool) -> usize {
         let (fd_cache, mut handles) = (FdCache::new(8000), 0);
         for node in 0..8000 {
-            fd_cache.opened().insert(node);
+            fd_cache.open.lock().insert(node);
             handles += usize::from(fd_cache.lets_stay(handles));
             if nodes_can_be_closed && fd_cache.is_full() {
-                let (mut open, limit) = (fd_cache.opened(), fd_cache.limit() as u64);
+                let (mut open, limit) = (fd_cache.open.lock(), fd_cache.limit() as u64);
                 for old in (node + 1 - open.len() as u64)..=node - limit {
                     open.remove(&old);
                 }

@@ -203,13 +203,11 @@ impl Nodes {
         connection: u64,
         key: Option<Key>,
         mount: u64,
-        fd: OwnedFd,
+        mut fd: OwnedFd,
         make: impl FnOnce(u64, CachedFd) -> Node,
     ) -> Answer<u64> {
-        let mut guard = self.table.lock();
-        let table = &mut *guard;
+        let table = &mut *self.table.lock();
         let known = key.and_then(|k| table.by_key.get(&k).copied());
-        let mut fd = fd;
         if let Some(entry) = known.and_then(|id| table.nodes.get_mut(&id))
             && let Body::File(kept) = &entry.node.body
         {
@@ -278,8 +276,7 @@ impl Nodes {
 
     /// The number for a node without a file of its own.
     pub fn enter(&self, connection: u64, key: Key, make: impl FnOnce(u64) -> Node) -> Answer<u64> {
-        let mut guard = self.table.lock();
-        let table = &mut *guard;
+        let table = &mut *self.table.lock();
         if let Some(id) = table.by_key.get(&key).copied()
             && let Some(entry) = table.nodes.get_mut(&id)
         {
@@ -291,15 +288,14 @@ impl Nodes {
 
     /// The kernel behind `connection` has forgotten `count` lookups of `id`. Returns whether the node has ended.
     pub fn forget(&self, connection: u64, id: u64, count: u64) -> bool {
-        let mut guard = self.table.lock();
-        let table = &mut *guard;
+        let mut table = self.table.lock();
         let Some(entry) = table.nodes.get_mut(&id) else { return false };
         if let Some(own) = entry.lookups.iter_mut().find(|(c, _)| *c == connection) {
             own.1 = own.1.saturating_sub(count);
         }
         entry.lookups.retain(|(_, n)| *n > 0);
         let gone = if entry.lookups.is_empty() { table.remove(id) } else { None };
-        drop(guard); // closing a file may take time
+        drop(table); // closing a file may take time
         gone.is_some()
     }
 

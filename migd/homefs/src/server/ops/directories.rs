@@ -38,10 +38,8 @@ pub fn open(call: &mut Call<'_>, OpenIn { flags, .. }: OpenIn) -> Answer<Outcome
             let flags = OFlag::from_bits_truncate(flags as i32) & (OFlag::O_NOATIME | OFlag::O_NONBLOCK);
             let file = shared.reopen(node.fd()?, flags | OFlag::O_DIRECTORY)?;
             if lease.is_some() {
-                call.add_leased(
-                    lease,
-                    Fact::Stat { node: node.id, stat: shared.devices.find(file.as_fd())?.stat() },
-                );
+                let stat = shared.devices.find(file.as_fd())?.stat();
+                call.add_leased(lease, Fact::Stat { node: node.id, stat });
             }
             let make = |id| Handle::new(id, file, Kind::Directory(Some(0).into()), node.device);
             let handle = shared.handles.add(Some(call.connection.id), make)?;

@@ -189,12 +189,8 @@ fn delegate(call: &Call<'_>, node: u64, file: BorrowedFd<'_>, path: &std::path::
 pub fn open_handles(call: &Call<'_>, handles: &[u64]) -> Outcome {
     assume_own();
     let open = |&id| {
-        let handle = call
-            .shared
-            .handles
-            .get(id)
-            .ok()
-            .filter(|it| matches!(it.kind, Kind::Regular(_) | Kind::Stream(_)))?;
+        let handle = call.shared.handles.get(id).ok()?;
+        matches!(handle.kind, Kind::Regular(_) | Kind::Stream(_)).then_some(())?;
         handle.stamp.renew(handle.file.as_fd());
         Some((token_dir::enter_handle(call, &handle).ok()?, opened(call.shared, &handle)))
     };
@@ -248,11 +244,8 @@ pub fn lseek(call: &mut Call<'_>, LseekIn { fh, offset, whence, .. }: LseekIn) -
     let found = match handle.handed_over {
         true => {
             assume_own();
-            nix::unistd::lseek(
-                call.shared.reopen(&handle.file, OFlag::O_RDONLY | OFlag::O_NONBLOCK)?,
-                offset,
-                whence,
-            )?
+            let own = call.shared.reopen(&handle.file, OFlag::O_RDONLY | OFlag::O_NONBLOCK)?;
+            nix::unistd::lseek(own, offset, whence)?
         }
         false => nix::unistd::lseek(&handle.file, offset, whence)?,
     };

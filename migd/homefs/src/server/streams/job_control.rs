@@ -21,16 +21,16 @@ pub enum Wants {
 /// `device` and may therefore not do what they want. The terminal must be their controlling terminal. Unless the
 /// request names the caller's group, one deputy in the foreground is enough.
 pub fn background_group(
-    (deputies, caller): (&[i32], Option<i32>),
+    deputies: &[i32],
+    caller: Option<i32>,
     device: u64,
     terminal: BorrowedFd<'_>,
     wants: Wants,
 ) -> Option<i32> {
-    if wants == Wants::Output {
-        let stops = tcgetattr(terminal).is_ok_and(|t| t.local_flags.contains(LocalFlags::TOSTOP));
-        if !stops {
-            return None;
-        }
+    if wants == Wants::Output
+        && !tcgetattr(terminal).is_ok_and(|t| t.local_flags.contains(LocalFlags::TOSTOP))
+    {
+        return None;
     }
     let places: Vec<Place> = deputies.iter().filter_map(|&deputy| Place::of(deputy)).collect();
     if let Some(group) = caller {
@@ -39,16 +39,8 @@ pub fn background_group(
         let is_elsewhere = places.iter().any(|place| place.group == group && place.terminal != device);
         return (foreground > 0 && foreground != group && !is_elsewhere).then_some(group);
     }
-    let mut groups = Vec::new();
-    for place in places {
-        if place.terminal == device && place.foreground > 0 {
-            if place.foreground == place.group {
-                return None;
-            }
-            groups.push(place.group);
-        }
-    }
-    groups.first().copied()
+    let here = || places.iter().filter(|place| place.terminal == device && place.foreground > 0);
+    here().all(|place| place.foreground != place.group).then_some(here().next()?.group)
 }
 
 /// Tells the group that it is in the background. `false`: none of the deputies is in it yet.

@@ -29,16 +29,14 @@ use crate::server::thread::{Pool, Thread, Wait, Work};
 use foldhash::HashMap;
 use parking_lot::Mutex;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
-use std::sync::Arc;
-use std::sync::OnceLock;
-use std::sync::atomic::Ordering;
-use std::sync::atomic::{AtomicU8, AtomicU32};
+use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use linux::rights::assume_own;
 use linux::{rw_flags, socket_message, terminal_ioctl};
 use nix::errno::Errno;
-use nix::fcntl::{FcntlArg, OFlag, fcntl};
+use nix::fcntl::OFlag;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll as poll_now};
 
 /// Interval at which a background group is looked at, to see whether it has come to the foreground.
@@ -114,8 +112,8 @@ impl Streams {
 #[derive(Default)]
 pub struct Stream {
     watch: Mutex<Watch>,
-    /// Whether calls with `RWF_NOWAIT` work: 0 if none was tried.
-    nowait: AtomicU8,
+    /// A call with `RWF_NOWAIT` has been refused.
+    lacks_nowait: AtomicBool,
     /// A second open file description that never waits, for streams on which `RWF_NOWAIT` does not work.
     own: OnceLock<Option<OwnedFd>>,
     /// Device number of the terminal, if the stream is one.
@@ -185,12 +183,9 @@ pub fn open(call: &mut Call<'_>, node: &Arc<Node>, flags: OFlag) -> Answer<Done>
         let file = if controlling { open_controlling(call, flags)? } else { open_waiting(call, &fd, flags)? };
         let found = call.shared.devices.find(file.as_fd())?;
         let kind = Kind::Stream(Stream::of(&file, &found));
-        Ok(Outcome::Opened(
-            call.shared
-                .handles
-                .add(Some(call.connection.id), |id| Handle::new(id, file, kind, None))?
-                .opened(),
-        ))
+        let handle =
+            call.shared.handles.add(Some(call.connection.id), |id| Handle::new(id, file, kind, None))?;
+        Ok(Outcome::Opened(handle.opened()))
     })
 }
 
@@ -224,17 +219,8 @@ fn go_on(
     let (shared, connection) = (Arc::clone(call.shared), Arc::clone(call.connection));
     let (header, hints, wait) = (call.header, call.hints.clone(), call.wait.clone());
     let work: Work = Box::new(move |thread: &mut Thread| {
-        thread.payload.clear();
         wait.iter().for_each(|wait| wait.enter(thread));
-        let mut call = Call {
-            shared: &shared,
-            connection: &connection,
-            thread,
-            header,
-            hints: &hints,
-            wait,
-            facts: Vec::new(),
-        };
+        let mut call = Call::begin(&shared, &connection, thread, header, &hints, wait);
         let result = work(&mut call);
         call.wait.iter().for_each(|wait| wait.leave(call.thread));
         call.reply(result);
@@ -354,12 +340,8 @@ fn patiently(
 /// The caller's group, if it is in the background of this terminal.
 fn background(call: &Call<'_>, handle: &Handle, wants: Wants) -> Option<i32> {
     let device = handle.stream()?.terminal?;
-    job_control::background_group(
-        (&call.shared.identity.family(), call.hints.group),
-        device,
-        handle.file.as_fd(),
-        wants,
-    )
+    let deputies = call.shared.identity.family();
+    job_control::background_group(&deputies, call.hints.group, device, handle.file.as_fd(), wants)
 }
 
 /// A way to do a call on a stream without waiting.
@@ -369,15 +351,12 @@ enum Way<'a> {
     PollFirst,
 }
 
-const NOWAIT_YES: u8 = 1;
-const NOWAIT_NO: u8 = 2;
-
 /// The way that suits `handle`, by what is known of `RWF_NOWAIT` on it.
 fn way<'a>(shared: &Shared, handle: &'a Handle, stream: &'a Stream) -> Way<'a> {
-    if stream.nowait.load(Ordering::Relaxed) != NOWAIT_NO {
+    if !stream.lacks_nowait.load(Ordering::Relaxed) {
         return Way::Flag;
     }
-    let flags = fcntl(&handle.file, FcntlArg::F_GETFL).map_or(OFlag::empty(), OFlag::from_bits_retain);
+    let flags = handle.flags();
     if flags.contains(OFlag::O_NONBLOCK) {
         return Way::Own(&handle.file);
     }
@@ -402,13 +381,10 @@ fn attempt<T>(
         return match way(shared, handle, stream) {
             Way::Flag => match io(handle.file.as_fd(), rw_flags::NOWAIT, true).map_err(errno_of) {
                 Err(Errno::EOPNOTSUPP) => {
-                    stream.nowait.store(NOWAIT_NO, Ordering::Relaxed);
+                    stream.lacks_nowait.store(true, Ordering::Relaxed);
                     continue;
                 }
-                result => {
-                    stream.nowait.store(NOWAIT_YES, Ordering::Relaxed);
-                    result
-                }
+                result => result,
             },
             Way::Own(own) => io(own.as_fd(), 0, true).map_err(errno_of),
             Way::PollFirst => {
@@ -496,12 +472,8 @@ pub fn test_terminal(call: &mut Call<'_>, test: IoctlIn) -> Answer<()> {
 /// Wakes the polls of hosts at each edge of their streams, until the view ends.
 pub fn run_poller(shared: &Shared) {
     shared.streams.poller.run(|id| {
-        let armed = shared
-            .handles
-            .get(id)
-            .ok()
-            .and_then(|handle| Some(std::mem::take(&mut handle.stream()?.watch.lock().armed)));
-        for (connection, kernel) in armed.unwrap_or_default() {
+        let take = |handle: Arc<Handle>| Some(std::mem::take(&mut handle.stream()?.watch.lock().armed));
+        for (connection, kernel) in shared.handles.get(id).ok().and_then(take).unwrap_or_default() {
             shared.connections.get(connection).inspect(|connection| connection.send(&ToHost::Poll(kernel)));
         }
     });
