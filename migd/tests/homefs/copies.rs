@@ -1,6 +1,6 @@
 //! Files that the host has as well are not sent. Where the two differ, the guest sees home's.
 
-use crate::support::{BYTES_TO_HOST, Join, Mounted, mounted};
+use crate::support::{BYTES_TO_HOST, Join, Mounted, dice, mounted};
 use nix::mount::{MsFlags, mount};
 use std::fs::{self, Permissions};
 use std::os::fd::AsRawFd;
@@ -11,12 +11,8 @@ use std::sync::atomic::Ordering;
 const LENGTH: usize = 8 << 20;
 
 fn bytes(seed: u64) -> Vec<u8> {
-    let mut state = seed;
-    let next = || {
-        state = state.wrapping_mul(6364136223846793005).wrapping_add(1442695040888963407);
-        state >> 32
-    };
-    std::iter::repeat_with(next).flat_map(|word| (word as u32).to_le_bytes()).take(LENGTH).collect()
+    let mut dice = dice(seed);
+    (0..LENGTH / 4).flat_map(|_| (dice(1 << 31) as u32).to_le_bytes()).collect()
 }
 
 /// Reads a file as a guest, again until the host has had the time to open its own copy. Returns the least number of

@@ -2,14 +2,14 @@
 
 use parking_lot::Mutex;
 use std::io::{BufRead, BufReader};
-use std::os::fd::{AsFd, OwnedFd};
+use std::os::fd::OwnedFd;
 use std::path::Path;
 use std::process::{Command, Stdio};
 use std::sync::Arc;
 use std::sync::mpsc::{Receiver, Sender, channel};
 use std::time::Duration;
 
-use crate::support::{Join, TOKEN, mounted, own_mounts, unavailable};
+use crate::support::{Join, TOKEN, mount_on, mounted, own_mounts, unavailable, until};
 use homefs::client::NoHooks;
 use homefs::proto::fuse::{InHeader, Request, op};
 use homefs::proto::{self, Entry, Fact, Hints, Opened, Outcome, Reply, Stat, ToHome, ToHost, Walk, Written};
@@ -61,23 +61,24 @@ fn home_of(root: &Path) -> (Arc<HomeView>, u64, Receiver<Vec<u8>>) {
 
 /// Aborts the test process if a thread of a view panics, because the views would go on without it.
 fn no_panics() {
-    static ONCE: std::sync::Once = std::sync::Once::new();
-    ONCE.call_once(|| {
-        let usual = std::panic::take_hook();
-        std::panic::set_hook(Box::new(move |info| {
-            usual(info);
-            let thread = std::thread::current();
-            if thread.name().is_some_and(|n| n.starts_with("home-") || n.starts_with("fuse-")) {
-                std::process::abort();
-            }
-        }));
-    });
+    let usual = std::panic::take_hook();
+    std::panic::set_hook(Box::new(move |info| {
+        usual(info);
+        let thread = std::thread::current();
+        if thread.name().is_some_and(|n| n.starts_with("home-") || n.starts_with("fuse-")) {
+            std::process::abort();
+        }
+    }));
 }
 
-/// Checks that an answer still comes: nothing hangs, and no worker is lost.
-fn alive(home: &HomeView, connection: u64, answers: &Receiver<Vec<u8>>) {
-    home.deliver(connection, &request(op::GETATTR, u64::MAX, 1, &[0; 16]));
-    assert!(reply(answers, u64::MAX).result.is_ok());
+/// Delivers so many random frames.
+fn feed(cases: u32, frames: impl Strategy<Value = Vec<u8>>, deliver: impl Fn(Vec<u8>)) {
+    let config = ProptestConfig { cases, failure_persistence: None, ..ProptestConfig::default() };
+    let case = |frame| {
+        deliver(frame);
+        Ok(())
+    };
+    proptest::test_runner::TestRunner::new(config).run(&frames, case).expect("no panic");
 }
 
 #[test]
@@ -108,18 +109,10 @@ fn home_survives_anything() {
         8 => (0u32..56, any::<u64>(), 0u64..9, body).prop_map(|(o, u, n, b)| request(o, u, n, &b)),
         1 => proptest::collection::vec(any::<u8>(), 0..200),
     ];
-    let mut runner = proptest::test_runner::TestRunner::new(ProptestConfig {
-        cases: 4000,
-        failure_persistence: None,
-        ..ProptestConfig::default()
-    });
-    runner
-        .run(&frame, |frame| {
-            home.deliver(connection, &frame);
-            Ok(())
-        })
-        .expect("no panic");
-    alive(&home, connection, &answers);
+    feed(4000, frame, |frame| home.deliver(connection, &frame));
+    // An answer still comes: nothing hangs, and no worker is lost.
+    home.deliver(connection, &request(op::GETATTR, u64::MAX, 1, &[0; 16]));
+    assert!(reply(&answers, u64::MAX).result.is_ok());
     assert!(base.path().join("a").exists() && base.path().join("d").is_dir());
     home.disconnect(connection);
     let again = home.connect(Arc::new(Collect(channel().0)));
@@ -157,15 +150,9 @@ fn the_host_survives_anything() {
     in_own_process!();
     no_panics();
     mounted(Join::Memory, |m| {
-        let mut runner = proptest::test_runner::TestRunner::new(ProptestConfig {
-            cases: 3000,
-            failure_persistence: None,
-            ..ProptestConfig::default()
-        });
         // The first byte is the kind of a message, and the second may be the number of a request.
         let frame = (0u8..10, proptest::collection::vec(0u8..4, 0..200))
             .prop_map(|(kind, rest)| [vec![kind], rest].concat());
-        let host = m.host.clone();
         let at = m.path("/usr/bin");
         // Answers that nobody has asked for come in between those of a busy guest.
         let guest = std::thread::spawn(move || {
@@ -173,12 +160,7 @@ fn the_host_survives_anything() {
                 let _ = std::fs::read_dir(&at).map(|d| d.count());
             }
         });
-        runner
-            .run(&frame, |frame| {
-                let _ = host.deliver(frame);
-                Ok(())
-            })
-            .expect("no panic");
+        feed(3000, frame, |frame| _ = m.host.deliver(frame));
         guest.join().expect("ends");
         assert!(std::fs::metadata(m.path("/etc/passwd")).is_ok());
     });
@@ -239,46 +221,29 @@ fn a_lying_home_harms_nobody() {
         return skips::skip_this(why);
     }
     no_panics();
-    let done = std::thread::spawn(|| {
-        own_mounts();
-        // The folder is removed with rmdir only, which cannot reach into a mount.
-        let at = std::env::temp_dir().join(format!("migd-lying-home-{}", std::process::id()));
-        std::fs::create_dir(&at).expect("mkdir");
-        let device = HostView::open_device().expect("/dev/fuse");
-        HostView::mount(device.as_fd(), &at).expect("mount");
-        let liar = Arc::new(Liar(Mutex::new(None), Mutex::new(42)));
-        let host =
-            HostView::start(device, liar.clone(), Arc::new(homefs::client::NoHooks)).expect("host view");
-        *liar.0.lock() = Some(Arc::downgrade(&host));
-        for n in 0..300 {
-            let path = at.join(format!("f{}", n % 7));
-            let _ = std::fs::read(&path);
-            let _ = std::fs::write(&path, "x");
-            let _ = std::fs::read_dir(&at).map(|d| d.take(1000).count());
-        }
-        host.stop();
-        nix::mount::umount2(&at, nix::mount::MntFlags::MNT_DETACH).expect("umount");
-        std::fs::remove_dir(&at).expect("rmdir");
-    })
-    .join();
-    done.expect("no panic");
-}
-
-/// A home that takes every request, and never answers.
-struct Silent;
-
-impl Wire for Silent {
-    fn send(&self, _frame: Vec<u8>) -> std::io::Result<()> {
-        Ok(())
+    own_mounts();
+    // The folder is removed with rmdir only, which cannot reach into a mount.
+    let at = std::env::temp_dir().join(format!("migd-lying-home-{}", std::process::id()));
+    std::fs::create_dir(&at).expect("mkdir");
+    let liar = Arc::new(Liar(Mutex::new(None), Mutex::new(42)));
+    let host = HostView::start(mount_on(&at), liar.clone(), Arc::new(NoHooks)).expect("host view");
+    *liar.0.lock() = Some(Arc::downgrade(&host));
+    for n in 0..300 {
+        let path = at.join(format!("f{}", n % 7));
+        let _ = std::fs::read(&path);
+        let _ = std::fs::write(&path, "x");
+        let _ = std::fs::read_dir(&at).map(|d| d.take(1000).count());
     }
+    host.stop();
+    nix::mount::umount2(&at, nix::mount::MntFlags::MNT_DETACH).expect("umount");
+    std::fs::remove_dir(&at).expect("rmdir");
 }
 
 /// Serves a file system that home never answers for, and asks for one of its files.
 fn ask_ourselves(at: &Path) {
     own_mounts();
-    let device = HostView::open_device().expect("/dev/fuse");
-    HostView::mount(device.as_fd(), at).expect("mount");
-    let _serving = HostView::start(device, Arc::new(Silent), Arc::new(NoHooks)).expect("host view");
+    let silent = Arc::new(Collect(channel().0));
+    let _serving = HostView::start(mount_on(at), silent, Arc::new(NoHooks)).expect("host view");
     println!("asks");
     let _ = linux::private_fds::ask(|| std::fs::metadata(at.join("file")));
 }
@@ -306,7 +271,5 @@ fn a_killed_server_ends_whatever_it_asks() {
     std::thread::sleep(Duration::from_millis(200));
     assert_eq!(server.try_wait().expect("its state"), None, "it had an answer");
     server.kill().expect("killed");
-    crate::support::until("it waits for its own answer for ever", || {
-        server.try_wait().expect("its state").is_some()
-    });
+    until("it waits for its own answer for ever", || server.try_wait().expect("its state").is_some());
 }

@@ -2,7 +2,7 @@
 //! host and home.
 
 use std::fs::{self, File, OpenOptions};
-use std::io::{Read, Seek, SeekFrom, Write};
+use std::io::{self, Read, Seek, SeekFrom, Write};
 use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::{FileExt, MetadataExt, PermissionsExt};
@@ -74,9 +74,7 @@ fn an_unlinked_file_lives_on() {
         let at_home = File::open(&path).expect("open");
         fs::remove_file(&path).expect("unlink");
         let (_, token) = hand_over(m, &at_home, REGULAR);
-        let mut text = String::new();
-        File::open(token).expect("open").read_to_string(&mut text).expect("read");
-        assert_eq!(text, "gone");
+        assert_eq!(fs::read_to_string(token).expect("read"), "gone");
         assert!(File::open(m.path(&path)).is_err());
     });
 }
@@ -176,8 +174,7 @@ fn shared_mappings_reach_home_even_beside_an_append() {
             v[9000:9003]=b'mid'\n\
             os.write(a,b'!')\n\
             v.close()\n";
-        let status = Command::new("python3").args(["-c", script]).arg(&path).status().expect("python3");
-        assert!(status.success());
+        text(Command::new("python3").args(["-c", script]).arg(&path).output().expect("python3"));
         let data = fs::read(dir.join("mapped")).expect("read");
         assert_eq!(data.len(), 20009);
         assert_eq!(
@@ -229,8 +226,7 @@ fn pages_behind_the_end_are_dropped() {
             os.truncate(sys.argv[2],4096+3)\n\
             v.flush()\n";
         let (away, home) = (m.path(dir.join("cut")), dir.join("cut"));
-        let status = Command::new("python3").args(["-c", script]).arg(&away).arg(&home).status();
-        assert!(status.expect("python3").success());
+        text(Command::new("python3").args(["-c", script]).arg(&away).arg(&home).output().expect("python3"));
         let data = fs::read(&home).expect("read");
         assert_eq!((data.len(), &data[10..14], &data[4090..]), (4099, &b"kept"[..], &b"in two pa"[..]));
     });
@@ -253,9 +249,7 @@ fn a_directory_keeps_its_place() {
         assert_eq!(fs::read_to_string(m.path(dir.join("sub/new"))).expect("read"), "y");
         drop(away);
         // A large directory, read in pieces while it shrinks.
-        let script = format!("cd {} && for f in *; do rm -r \"$f\"; done; ls | wc -l", m.path(dir).display());
-        let out = Command::new("bash").args(["-c", &script]).output().expect("bash");
-        assert_eq!(String::from_utf8_lossy(&out.stdout).trim(), "0");
+        assert_eq!(text(native(&m.path(dir), "for f in *; do rm -r \"$f\"; done; ls | wc -l")), "0\n");
     });
 }
 
@@ -273,9 +267,7 @@ fn the_table_of_handles_ends_with_the_opens() {
         drop(away);
         std::thread::sleep(std::time::Duration::from_millis(100));
         let home_coming = File::from(m.home.handle_file(handle).expect("held"));
-        let mut text = String::new();
-        (&home_coming).read_to_string(&mut text).expect("read");
-        assert_eq!(text, "0123456789");
+        assert_eq!(io::read_to_string(&home_coming).expect("read"), "0123456789");
         drop(hold);
         // The kernel sends the close in the background.
         until("the handle is left", || m.home.handle_file(handle).is_none() && m.home.counts().1 == before);
@@ -298,9 +290,7 @@ fn from_host_to_host_with_the_same_files() {
             let mut on_b = File::open(b.path(m.home.handle_path(handle))).expect("open");
             drop(hold);
             on_b.seek(SeekFrom::Start(4)).expect("seek");
-            let mut rest = String::new();
-            on_b.read_to_string(&mut rest).expect("read");
-            assert_eq!(rest, "456789");
+            assert_eq!(io::read_to_string(&on_b).expect("read"), "456789");
             assert_eq!(handle_of(on_b.as_fd()).expect("handle"), handle);
             drop(on_b);
         });
@@ -317,7 +307,7 @@ fn a_user_has_his_rights_and_no_more() {
     with_dir(|m, dir| {
         let secret = dir.join("secret");
         fs::write(&secret, "s").expect("write");
-        Command::new("chmod").args(["755"]).arg(dir).status().expect("chmod");
+        fs::set_permissions(dir, PermissionsExt::from_mode(0o755)).expect("chmod");
         let run = |script: &str| {
             let out = Command::new("setpriv")
                 .args(["--reuid=65534", "--regid=65534", "--clear-groups", "sh", "-c", script])
@@ -326,9 +316,8 @@ fn a_user_has_his_rights_and_no_more() {
                 .expect("setpriv");
             String::from_utf8_lossy(&out.stdout).into_owned()
         };
-        Command::new("chmod").arg("600").arg(&secret).status().expect("chmod");
-        let open = m.at.as_path();
-        let p = open.join(secret.strip_prefix("/").expect("absolute"));
+        fs::set_permissions(&secret, PermissionsExt::from_mode(0o600)).expect("chmod");
+        let p = m.path(&secret);
         assert_eq!(run(&format!("cat {}", p.display())), "");
         fs::set_permissions(&secret, PermissionsExt::from_mode(0o644)).expect("chmod");
         m.arrive();
@@ -339,7 +328,7 @@ fn a_user_has_his_rights_and_no_more() {
         fs::write(&grouped, "g").expect("write");
         std::os::unix::fs::chown(&grouped, None, Some(4000)).expect("chown");
         fs::set_permissions(&grouped, PermissionsExt::from_mode(0o640)).expect("chmod");
-        let p = open.join(grouped.strip_prefix("/").expect("absolute"));
+        let p = m.path(&grouped);
         m.arrive();
         assert_eq!(run(&format!("cat {}", p.display())), "g");
         // A write clears the set-user-ID bit.
@@ -347,7 +336,7 @@ fn a_user_has_his_rights_and_no_more() {
         fs::write(&suid, "x").expect("write");
         std::os::unix::fs::chown(&suid, Some(65534), Some(65534)).expect("chown");
         fs::set_permissions(&suid, PermissionsExt::from_mode(0o6777)).expect("chmod");
-        let p = open.join(suid.strip_prefix("/").expect("absolute"));
+        let p = m.path(&suid);
         assert_eq!(run(&format!("echo y > {0}; stat -c %a {0}", p.display())), "777\n");
         assert_eq!(fs::metadata(&suid).expect("stat").mode() & 0o7777, 0o777);
         // Once the deputy is known and is not root, root on the host has only the deputy's rights.
@@ -355,14 +344,12 @@ fn a_user_has_his_rights_and_no_more() {
             .args(["--reuid=65534", "--regid=65534", "--clear-groups", "sleep", "60"])
             .spawn()
             .expect("setpriv");
-        while fs::read(format!("/proc/{}/comm", deputy.id())).expect("it runs") != b"sleep\n" {
-            assert_eq!(deputy.try_wait().expect("wait"), None);
-            std::thread::sleep(std::time::Duration::from_millis(5));
-        }
+        let name = format!("/proc/{}/comm", deputy.id());
+        until("the deputy has its ids", || fs::read(&name).expect("it runs") == b"sleep\n");
         m.home.set_deputy(deputy.id() as i32).expect("deputy");
         fs::set_permissions(&secret, PermissionsExt::from_mode(0o600)).expect("chmod");
         let refused = File::open(m.path(&secret)).expect_err("root away is the job's user at home");
-        assert_eq!(refused.kind(), std::io::ErrorKind::PermissionDenied);
+        assert_eq!(refused.kind(), io::ErrorKind::PermissionDenied);
         assert!(File::open(m.path(&grouped)).is_err(), "the deputy has not that group");
         deputy.kill().expect("kill");
         deputy.wait().expect("wait");
@@ -380,11 +367,7 @@ fn more_nodes_than_descriptors() {
         ));
         let tree = m.path(dir.join("tree"));
         let first = File::open(tree.join("0/1")).expect("open");
-        let run = |script: &str| {
-            let out = Command::new("bash").args(["-c", script]).current_dir(&tree).output().expect("bash");
-            assert!(out.status.success(), "{}", String::from_utf8_lossy(&out.stderr));
-            String::from_utf8_lossy(&out.stdout).into_owned()
-        };
+        let run = |script: &str| text(native(&tree, script));
         let all = run("cat */* 2>/dev/null | sort | md5sum; find . -type f | wc -l; ls -l | wc -l");
         assert_eq!(run("cat */* | sort | md5sum; find . -type f | wc -l; ls -l | wc -l"), all);
         assert!(m.home.descriptors() < 300, "{} descriptors", m.home.descriptors());
@@ -392,13 +375,10 @@ fn more_nodes_than_descriptors() {
         // Files that are removed and made anew at home have old inode numbers. They are never mistaken for
         // the old files.
         fs::remove_dir_all(dir.join("tree/1")).expect("remove");
-        let script = "mkdir tree/1 && for f in $(seq 300); do echo new$f > tree/1/$f; done";
-        Command::new("bash").args(["-c", script]).current_dir(dir).status().expect("bash");
+        text(native(dir, "mkdir tree/1 && for f in $(seq 300); do echo new$f > tree/1/$f; done"));
         m.arrive();
         assert_eq!(run("cat 1/7 1/207; ls 1 | wc -l"), "new7\nnew207\n300\n");
-        let mut text = String::new();
-        (&first).read_to_string(&mut text).expect("read");
-        assert_eq!(text, "01\n");
+        assert_eq!(io::read_to_string(&first).expect("read"), "01\n");
     });
 }
 

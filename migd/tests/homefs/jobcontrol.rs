@@ -3,8 +3,7 @@
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use std::fs::{File, OpenOptions};
-use std::io::{Read, Write};
-use std::os::fd::OwnedFd;
+use std::io::{BufRead, BufReader, Read, Write};
 use std::process::{Command, Stdio};
 use std::thread;
 use std::time::Duration;
@@ -28,16 +27,11 @@ fn a_background_read_stops_the_job_at_home() {
             .stdout(Stdio::piped())
             .spawn()
             .expect("python3");
-        let mut said = std::io::BufReader::new(session.stdout.take().expect("piped"));
-        let mut line = || {
-            let mut text = String::new();
-            std::io::BufRead::read_line(&mut said, &mut text).expect("a line");
-            text.trim().to_string()
-        };
+        let mut said = BufReader::new(session.stdout.take().expect("piped")).lines();
+        let mut line = || said.next().expect("a line").expect("read");
         let job: i32 = line().parse().expect("a process id");
         m.home.set_deputy(job).expect("deputy");
-        let slave: OwnedFd = pty.slave;
-        let handle = m.home.add_handle(slave, HandleKind::Stream).expect("handed over");
+        let handle = m.home.add_handle(pty.slave, HandleKind::Stream).expect("handed over");
         let path = m.path(m.home.handle_path(handle));
         let mut away = OpenOptions::new().read(true).write(true).open(path).expect("open");
         master.write_all(b"typed\n").expect("type");

@@ -46,24 +46,13 @@ fn seen(folder: &Path) -> Vec<String> {
     let one = |name: &str| {
         let path = folder.join(name);
         let of = |found: std::io::Result<fs::Metadata>| {
-            found.map_or_else(
-                |error| format!("{:?}", error.kind()),
-                |m| {
-                    format!(
-                        "{:o} {} {} {} {}",
-                        m.mode(),
-                        m.nlink(),
-                        m.len(),
-                        m.mtime_nsec(),
-                        m.ino() & 0xffff_ffff
-                    )
-                },
-            )
+            let found = found.map_err(|error| error.kind());
+            found.map(|it| (it.mode(), it.nlink(), it.len(), it.mtime_nsec(), it.ino() & 0xffff_ffff))
         };
         // Shells ask whether they may run a file.
         let runs = (name == "file").then(|| access(&path, AccessFlags::X_OK));
         let link = (fs::read_link(&path).ok(), runs);
-        format!("{name}: {} / {} / {link:?}", of(fs::metadata(&path)), of(fs::symlink_metadata(&path)))
+        format!("{name}: {:?} / {:?} / {link:?}", of(fs::metadata(&path)), of(fs::symlink_metadata(&path)))
     };
     ["", "file", "missing", "link", "sub", "sub/file", "other"].map(one).into()
 }

@@ -1,8 +1,7 @@
 //! Files that programs write through memory and by descriptors, while others open them.
 
-use crate::support::{Join, mounted, text};
+use crate::support::{Join, beside, mounted, text};
 use std::fs::{self, File};
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 /// Two processes write the same file in turns, and each sees what the other has written. Every other open of the file
@@ -20,20 +19,14 @@ fn written_in_turns_while_others_open_it() {
                 .expect("written");
             let at_home = File::create_new(m.scratch.join("mapped")).expect("created");
             m.home.add_mapped(at_home.into()).expect("handed over");
-            let (file, ended) = (m.path(m.scratch.join("mapped")), AtomicBool::new(false));
-            std::thread::scope(|scope| {
-                scope.spawn(|| {
-                    for round in 0_u64.. {
-                        if ended.load(Ordering::Relaxed) {
-                            break;
-                        }
-                        let _ = File::open(&file);
-                        std::thread::sleep(Duration::from_micros(round * 7919 % 3000));
-                    }
-                });
-                let output = m.chroot(&m.scratch, "python3 script 300");
-                ended.store(true, Ordering::Relaxed);
-                assert!(text(output).starts_with("ended 0 "));
+            let (file, mut round) = (m.path(m.scratch.join("mapped")), 0);
+            let open = || {
+                let _ = File::open(&file);
+                std::thread::sleep(Duration::from_micros(round * 7919 % 3000));
+                round += 1;
+            };
+            beside(open, || {
+                assert!(text(m.chroot(&m.scratch, "python3 script 300")).starts_with("ended 0 "))
             });
         });
     }

@@ -1,6 +1,6 @@
 //! Guests and processes at home that change the same files and folders, in turns and at once.
 
-use crate::support::{Mounted, dice, in_public_folder, native, text};
+use crate::support::{Mounted, beside, dice, in_public_folder, native, text};
 use nix::fcntl::{AT_FDCWD, RenameFlags, renameat2};
 use std::fs::{self, File, Permissions};
 use std::io::Write;
@@ -143,16 +143,6 @@ fn a_growing_file_is_read_to_its_end(m: &Mounted) {
 
         assert_eq!(away.read_at(&mut [0; 1000], 0).expect("read"), length);
     }
-}
-
-/// Calls `work` while another thread of the guest does something again and again.
-fn beside(other: impl Fn() + Sync, work: impl FnOnce() + Send) {
-    std::thread::scope(|scope| {
-        let work = scope.spawn(work);
-        while !work.is_finished() {
-            other();
-        }
-    });
 }
 
 /// The guest reads each number that home has written, in its place or at the end.

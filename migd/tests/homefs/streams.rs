@@ -1,7 +1,7 @@
 //! Pipes, FIFOs and terminals of home, used from a host.
 
 use std::fs::{File, OpenOptions};
-use std::io::{ErrorKind, Read, Write};
+use std::io::{self, ErrorKind, Read, Write};
 use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::fs::{FileTypeExt, OpenOptionsExt};
 use std::os::unix::process::ExitStatusExt;
@@ -9,7 +9,7 @@ use std::process::{Command, Stdio};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use crate::support::{Join, Mounted, mounted};
+use crate::support::{Join, Mounted, mounted, until};
 use homefs::{HandleKind, handle_of};
 use nix::fcntl::{FcntlArg, OFlag, fcntl};
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
@@ -21,8 +21,8 @@ const SOON: Duration = Duration::from_millis(150);
 /// Limit of the wait for an event that has to come, ms.
 const PATIENCE: u16 = 60_000;
 
-fn pipe() -> (OwnedFd, OwnedFd) {
-    pipe2(OFlag::O_CLOEXEC).expect("pipe")
+fn pipe() -> (File, File) {
+    pipe2(OFlag::O_CLOEXEC).map(|(r, w)| (r.into(), w.into())).expect("pipe")
 }
 
 /// Hands `fd` over and opens it through the mount.
@@ -33,12 +33,12 @@ fn away(m: &Mounted, fd: OwnedFd, options: &mut OpenOptions) -> File {
     file
 }
 
-fn reader(m: &Mounted, fd: OwnedFd) -> File {
-    away(m, fd, OpenOptions::new().read(true))
+fn reader(m: &Mounted, end: File) -> File {
+    away(m, end.into(), OpenOptions::new().read(true))
 }
 
-fn writer(m: &Mounted, fd: OwnedFd) -> File {
-    away(m, fd, OpenOptions::new().write(true))
+fn writer(m: &Mounted, end: File) -> File {
+    away(m, end.into(), OpenOptions::new().write(true))
 }
 
 fn set_nonblock(file: &File, on: bool) {
@@ -56,14 +56,14 @@ fn both(test: fn(&Mounted)) {
 fn a_pipe_is_read_as_asked_and_ends() {
     in_own_process!();
     both(|m| {
-        let (r, w) = pipe();
-        let (keep, mut w) = (r.try_clone().expect("dup"), File::from(w));
+        let (r, mut w) = pipe();
+        let mut keep = r.try_clone().expect("dup");
         let mut file = reader(m, r);
         w.write_all(b"hello world").expect("room");
         let mut buffer = [0; 64];
         assert_eq!(file.read(&mut buffer[..5]).expect("read"), 5);
         // Bytes that were not asked for are still at home, for other processes that share the pipe.
-        assert_eq!(File::from(keep).read(&mut buffer).expect("read at home"), 6);
+        assert_eq!(keep.read(&mut buffer).expect("read at home"), 6);
         let started = Instant::now();
         let later = thread::spawn(move || {
             thread::sleep(SOON);
@@ -88,9 +88,7 @@ fn the_last_close_away_is_the_end_at_home() {
         drop(file);
         (&second).write_all(b"x").expect("room");
         drop(second);
-        let mut all = String::new();
-        File::from(r).read_to_string(&mut all).expect("ends");
-        assert_eq!(all, "x");
+        assert_eq!(io::read_to_string(r).expect("ends"), "x");
     });
 }
 
@@ -98,8 +96,7 @@ fn the_last_close_away_is_the_end_at_home() {
 fn a_full_pipe_blocks_or_says_so() {
     in_own_process!();
     both(|m| {
-        let (r, w) = pipe();
-        let mut r = File::from(r);
+        let (mut r, w) = pipe();
         let mut file = writer(m, w);
         set_nonblock(&file, true);
         let big = vec![7u8; 300_000];
@@ -109,14 +106,7 @@ fn a_full_pipe_blocks_or_says_so() {
         set_nonblock(&file, false);
         let drain = thread::spawn(move || {
             thread::sleep(SOON);
-            let mut sum = 0;
-            let mut buffer = vec![0; 10_000];
-            loop {
-                match r.read(&mut buffer).expect("read") {
-                    0 => return sum,
-                    n => sum += n,
-                }
-            }
+            io::copy(&mut r, &mut io::sink()).expect("read") as usize
         });
         assert_eq!(file.write(&big).expect("waits until all is written"), big.len());
         drop(file);
@@ -134,7 +124,7 @@ fn small_writes_fill_a_pipe_as_at_home() {
                 std::iter::from_fn(|| file.write(&vec![7; size]).ok()).sum::<usize>()
             };
             let ((_here, at_home), (_there, on_host)) = (pipe(), pipe());
-            assert_eq!(fill(writer(m, on_host)), fill(at_home.into()), "writes of {size}");
+            assert_eq!(fill(writer(m, on_host)), fill(at_home), "writes of {size}");
         }
     });
 }
@@ -143,9 +133,8 @@ fn small_writes_fill_a_pipe_as_at_home() {
 fn writes_keep_their_order_in_a_pipe_that_others_fill() {
     in_own_process!();
     both(|m| {
-        let (r, w) = pipe();
+        let (mut r, mut w) = pipe();
         let mut file = writer(m, w.try_clone().expect("dup"));
-        let (mut r, mut w) = (File::from(r), File::from(w));
         let usual = fcntl(&r, FcntlArg::F_GETPIPE_SZ).expect("its size");
         for round in 0..200u8 {
             file.write_all(&[round]).expect("room");
@@ -173,7 +162,7 @@ fn who_has_heard_of_the_readers_end_cannot_write() {
     in_own_process!();
     both(|m| {
         for _ in 0..100 {
-            let ((r, w), (news, tell)) = (pipe(), pipe());
+            let ((r, w), (news, mut tell)) = (pipe(), pipe());
             let (mut file, mut news) = (writer(m, w), reader(m, news));
             file.write_all(b"x").expect("room");
             let probe = m.home.handle_file(handle_of(file.as_fd()).expect("its handle")).expect("open");
@@ -181,7 +170,7 @@ fn who_has_heard_of_the_readers_end_cannot_write() {
             // A program that another test starts has a copy of the descriptor until its exec.
             poll(&mut [PollFd::new(probe.as_fd(), PollFlags::empty())], PollTimeout::NONE)
                 .expect("no reader");
-            File::from(tell).write_all(b"!").expect("room");
+            tell.write_all(b"!").expect("room");
             news.read_exact(&mut [0]).expect("told");
             assert_eq!(file.write(b"x").expect_err("no reader").kind(), ErrorKind::BrokenPipe);
         }
@@ -201,16 +190,12 @@ fn nonblocking_reads_do_not_wait() {
         assert!(!shared.contains(OFlag::O_NONBLOCK), "others share that flag");
         drop(w);
         // A program that another test starts has a copy of the descriptor until its exec.
-        let deadline = Instant::now() + Duration::from_secs(20);
-        let end = loop {
-            match file.read(&mut buffer) {
-                Err(error) if error.kind() == ErrorKind::WouldBlock && Instant::now() < deadline => {
-                    thread::sleep(Duration::from_millis(1));
-                }
-                end => break end,
-            }
-        };
-        assert_eq!(end.expect("end"), 0);
+        let mut end = Err(ErrorKind::WouldBlock);
+        until("the pipe ends", || {
+            end = file.read(&mut buffer).map_err(|error| error.kind());
+            end != Err(ErrorKind::WouldBlock)
+        });
+        assert_eq!(end, Ok(0));
     });
 }
 
@@ -218,11 +203,11 @@ fn nonblocking_reads_do_not_wait() {
 fn writing_to_nobody_kills_as_at_home() {
     in_own_process!();
     both(|m| {
-        let (r, w) = pipe();
+        let (mut r, w) = pipe();
         let file = writer(m, w);
         let mut child = Command::new("yes").stdout(Stdio::from(file)).spawn().expect("yes");
-        let mut some = [0; 4096];
-        File::from(r).read_exact(&mut some).expect("output");
+        r.read_exact(&mut [0; 4096]).expect("output");
+        drop(r);
         let status = child.wait().expect("wait");
         assert_eq!(status.signal(), Some(libc::SIGPIPE));
     });
@@ -251,7 +236,8 @@ fn signals_end_a_wait() {
 fn a_signal_is_heard_before_the_request_is_on_its_way() {
     in_own_process!();
     mounted(Join::LateReads, |m| {
-        let (r, w) = pipe();
+        // A process that has not heard the signal ends when the pipe does.
+        let (r, _w) = pipe();
         let file = reader(m, r);
         let script = "import os,signal\n\
             signal.signal(signal.SIGALRM,lambda *a:os._exit(7))\n\
@@ -259,15 +245,8 @@ fn a_signal_is_heard_before_the_request_is_on_its_way() {
             os.read(0,7)\n";
         let mut command = Command::new("python3");
         let mut child = command.args(["-c", script]).stdin(Stdio::from(file)).spawn().expect("python3");
-        let deadline = Instant::now() + Duration::from_secs(20);
-        while child.try_wait().expect("waits").is_none() && Instant::now() < deadline {
-            thread::sleep(Duration::from_millis(5));
-        }
-        let heard = child.try_wait().expect("waits");
-        // A process that has not heard the signal ends when the pipe does.
-        drop(w);
-        let _ = child.wait();
-        assert_eq!(heard.and_then(|status| status.code()), Some(7), "it reads on");
+        until("it reads on", || child.try_wait().expect("waits").is_some());
+        assert_eq!(child.wait().expect("has ended").code(), Some(7));
     });
 }
 
@@ -275,7 +254,7 @@ fn a_signal_is_heard_before_the_request_is_on_its_way() {
 fn nothing_is_lost_by_an_interruption() {
     in_own_process!();
     both(|m| {
-        let (r, w) = pipe();
+        let (r, mut w) = pipe();
         let file = reader(m, r);
         // An alarm every 2 ms, handled and with SA_RESTART off, while data trickles in.
         let script = include_str!("../../../tests/programs/homefs/streams/interrupted.py");
@@ -285,7 +264,6 @@ fn nothing_is_lost_by_an_interruption() {
             .stdout(Stdio::piped())
             .spawn()
             .expect("python3");
-        let mut w = File::from(w);
         let mut sent = Vec::new();
         for n in 0..300u32 {
             let piece = n.to_string().repeat(1 + (n % 5) as usize);
@@ -304,8 +282,7 @@ fn nothing_is_lost_by_an_interruption() {
 fn poll_and_epoll_wake() {
     in_own_process!();
     both(|m| {
-        let (r, w) = pipe();
-        let mut w = File::from(w);
+        let (r, mut w) = pipe();
         let mut file = reader(m, r);
         let mut set = [PollFd::new(file.as_fd(), PollFlags::POLLIN)];
         assert_eq!(poll(&mut set, PollTimeout::ZERO).expect("poll"), 0);
@@ -345,7 +322,7 @@ fn poll_and_epoll_wake() {
 fn select_finds_room_to_write() {
     in_own_process!();
     both(|m| {
-        let (r, w) = pipe();
+        let (mut r, w) = pipe();
         let mut file = writer(m, w);
         set_nonblock(&file, true);
         let mut set = [PollFd::new(file.as_fd(), PollFlags::POLLOUT)];
@@ -355,7 +332,6 @@ fn select_finds_room_to_write() {
         assert_eq!(poll(&mut set, PollTimeout::ZERO).expect("poll"), 0);
         let later = thread::spawn(move || {
             thread::sleep(SOON);
-            let mut r = File::from(r);
             r.read_exact(&mut [0; 65536]).expect("read");
             r
         });
@@ -376,12 +352,9 @@ fn fifos_of_the_tree_meet_programs_at_home() {
             let mut w = File::create(at_home).expect("open at home");
             w.write_all(b"from home").expect("room");
         });
-        let mut got = String::new();
-        let mut file = File::open(m.path(&fifo)).expect("opens");
+        let file = File::open(m.path(&fifo)).expect("opens");
         assert!(started.elapsed() >= SOON, "waits for the other end");
-        file.read_to_string(&mut got).expect("read");
-        assert_eq!(got, "from home");
-        drop(file);
+        assert_eq!(io::read_to_string(file).expect("read"), "from home");
         other.join().expect("writer");
         let none = OpenOptions::new().write(true).custom_flags(libc::O_NONBLOCK).open(m.path(&fifo));
         assert_eq!(none.expect_err("nobody reads").raw_os_error(), Some(libc::ENXIO));
@@ -402,7 +375,7 @@ fn many_threads_wait_at_once() {
         let mut threads = Vec::new();
         for (r, w) in pipes {
             let mut file = reader(m, r);
-            ends.push(File::from(w));
+            ends.push(w);
             threads.push(thread::spawn(move || {
                 let mut byte = [0];
                 file.read_exact(&mut byte).expect("read");
@@ -426,8 +399,7 @@ fn terminals() {
     both(|m| {
         let pty = nix::pty::openpty(None, None).expect("pty");
         let mut master = File::from(pty.master);
-        let slave = pty.slave;
-        let mut file = away(m, slave, OpenOptions::new().read(true).write(true));
+        let mut file = away(m, pty.slave, OpenOptions::new().read(true).write(true));
         file.write_all(b"prompt> ").expect("write");
         let mut buffer = [0; 64];
         assert_eq!(master.read(&mut buffer).expect("read"), 8);
@@ -469,23 +441,20 @@ fn devices_of_the_tree() {
 fn a_host_that_is_gone_leaves_the_data() {
     in_own_process!();
     both(|m| {
-        let (r, w) = pipe();
-        let handle = m.home.add_handle(r, HandleKind::Stream).expect("handed over");
+        let (r, mut w) = pipe();
+        let handle = m.home.add_handle(r.into(), HandleKind::Stream).expect("handed over");
         let mut on_a = File::open(m.path(m.home.handle_path(handle))).expect("open");
         let waiting = thread::spawn(move || on_a.read(&mut [0; 64]).expect_err("cut off").raw_os_error());
         thread::sleep(SOON);
         let hold = m.home.hold();
         m.home.disconnect(m.connection);
         thread::sleep(SOON);
-        let mut w = File::from(w);
         w.write_all(b"for the next host").expect("room");
         crate::support::second(m, |b| {
-            let mut on_b = File::open(b.path(m.home.handle_path(handle))).expect("open");
+            let on_b = File::open(b.path(m.home.handle_path(handle))).expect("open");
             drop(hold);
             drop(w);
-            let mut all = String::new();
-            on_b.read_to_string(&mut all).expect("read");
-            assert_eq!(all, "for the next host");
+            assert_eq!(io::read_to_string(on_b).expect("read"), "for the next host");
         });
         m.host.stop();
         assert_eq!(waiting.join().expect("reader"), Some(libc::ENOTCONN));

@@ -45,7 +45,7 @@ pub enum Join {
 
 struct ToHome {
     home: Arc<HomeView>,
-    connection: OnceLock<u64>,
+    connection: u64,
     how: Join,
 }
 
@@ -76,7 +76,6 @@ pub fn until(what: &str, mut is_so: impl FnMut() -> bool) {
 
 impl Wire for ToHome {
     fn send(&self, frame: Vec<u8>) -> std::io::Result<()> {
-        let connection = *self.connection.get().expect("connected");
         let is_of_program =
             |write: Request<'_>| write.arguments().is_ok_and(|it: TransferIn| !it.is_write_back());
         let delay_ms = match (self.how, note(&frame)) {
@@ -89,7 +88,7 @@ impl Wire for ToHome {
             _ => 0,
         };
         std::thread::sleep(Duration::from_millis(delay_ms));
-        self.home.deliver(connection, &frame);
+        self.home.deliver(self.connection, &frame);
         Ok(())
     }
 }
@@ -166,33 +165,25 @@ impl Mounted {
 
     /// Runs a script like [`native`], but with home's mounts. These end with the test.
     pub fn with_mounts_of_home(&self, directory: &Path, script: &str) -> Output {
-        let mut command = Command::new("nsenter");
-        command.args(["--mount", "--target", &self.home_thread.to_string(), "/bin/bash", "-c"]);
-        command.arg(script_in(directory, script)).stdin(Stdio::null()).output().expect("nsenter runs")
+        let target = self.home_thread.to_string();
+        run(Command::new("nsenter").args(["--mount", "--target", &target, "/bin/bash"]), directory, script)
     }
 
     /// Runs a program with the mount as its root.
     pub fn chroot(&self, directory: &Path, script: &str) -> Output {
-        let mut command = Command::new("chroot");
-        command.arg(&self.at).args(["/bin/bash", "-c"]);
-        command.arg(script_in(directory, script));
-        command.stdin(Stdio::null());
-        command.output().expect("chroot runs")
+        run(Command::new("chroot").arg(&self.at).arg("/bin/bash"), directory, script)
     }
 }
 
-fn script_in(directory: &Path, script: &str) -> String {
+fn run(bash: &mut Command, directory: &Path, script: &str) -> Output {
     let tmp = directory.parent().unwrap_or(directory).display();
-    format!("cd {} || exit 99; export TMPDIR={tmp}; {script}", directory.display())
+    let script = format!("cd {} || exit 99; export TMPDIR={tmp}; {script}", directory.display());
+    bash.args(["-c", &script]).stdin(Stdio::null()).output().expect("bash runs")
 }
 
 /// Runs a script like [`Mounted::chroot`], but at home.
 pub fn native(directory: &Path, script: &str) -> Output {
-    Command::new("/bin/bash")
-        .args(["-c", &script_in(directory, script)])
-        .stdin(Stdio::null())
-        .output()
-        .expect("bash runs")
+    run(&mut Command::new("/bin/bash"), directory, script)
 }
 
 /// Output of a program that must have succeeded.
@@ -218,6 +209,13 @@ const NONE: Option<&str> = None;
 pub fn own_mounts() {
     nix::sched::unshare(CloneFlags::CLONE_NEWNS).expect("own mount namespace");
     nix::mount::mount(NONE, "/", NONE, MsFlags::MS_REC | MsFlags::MS_PRIVATE, NONE).expect("private");
+}
+
+/// Mounts a home file system, and returns its device.
+pub fn mount_on(at: &Path) -> OwnedFd {
+    let device = HostView::open_device().expect("/dev/fuse");
+    HostView::mount(device.as_fd(), at).expect("mount");
+    device
 }
 
 /// A directory to mount on.
@@ -280,8 +278,7 @@ pub fn mounted_with(join: Join, hooks: Arc<dyn HostHooks>, test: impl FnOnce(&Mo
     let (at, inside) = (place.0.clone(), scratch.path().to_path_buf());
     let done = std::thread::spawn(move || {
         own_mounts();
-        let device = HostView::open_device().expect("/dev/fuse");
-        HostView::mount(device.as_fd(), &at).expect("mount");
+        let device = mount_on(&at);
         let (host, connection) = match join {
             Join::Tcp => join_by_tcp(&home, device, hooks),
             how => join_by(how, &home, device, hooks),
@@ -333,8 +330,7 @@ pub fn join_by(
 ) -> (Arc<HostView>, u64) {
     let back = Arc::new(ToHost::default());
     let connection = home.connect(back.clone());
-    let connected = OnceLock::from(connection);
-    let there = Arc::new(ToHome { home: home.clone(), connection: connected, how });
+    let there = Arc::new(ToHome { home: home.clone(), connection, how });
     let host = HostView::start(device, there, hooks).expect("host view");
     back.0.set(Arc::downgrade(&host)).expect("set once");
     (host, connection)
@@ -372,8 +368,7 @@ fn join_by_tcp(home: &Arc<HomeView>, device: OwnedFd, hooks: Arc<dyn HostHooks>)
 /// Mounts the same home view a second time, as on another host.
 pub fn second(m: &Mounted, test: impl FnOnce(&Mounted)) {
     let place = Place::new(&m.scratch);
-    let device = HostView::open_device().expect("/dev/fuse");
-    HostView::mount(device.as_fd(), &place.0).expect("mount");
+    let device = mount_on(&place.0);
     let (host, connection) = join_by(Join::Memory, &m.home, device, Arc::new(homefs::client::NoHooks));
     host.follow_names(place.0.clone(), TOKEN);
     let (home, scratch) = (Arc::clone(&m.home), m.scratch.clone());
@@ -382,6 +377,16 @@ pub fn second(m: &Mounted, test: impl FnOnce(&Mounted)) {
         Mounted { home_thread: m.home_thread, home, host, connection, at: place.0.clone(), scratch, tree };
     let _guard = Unmount(&other);
     test(&other);
+}
+
+/// Calls `work` while another thread of the guest does something again and again.
+pub fn beside(mut other: impl FnMut(), work: impl FnOnce() + Send) {
+    std::thread::scope(|scope| {
+        let work = scope.spawn(work);
+        while !work.is_finished() {
+            other();
+        }
+    });
 }
 
 /// Numbers below a limit, which are the same for each seed.
