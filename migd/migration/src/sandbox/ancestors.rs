@@ -205,10 +205,7 @@ fn attend(mut tell_end: &File) -> ! {
         let _ = close_range(3, number - 1);
     }
     let _ = close_range(number + 1, u32::MAX);
-    let mut awaited = SigSet::empty();
-    awaited.add(Signal::SIGCHLD);
-    awaited.add(TAKE_ORPHANS);
-    awaited.add(LEAVE);
+    let awaited = Signal::SIGCHLD | TAKE_ORPHANS | LEAVE;
     let mut tell = |pid: i32, status: i32| {
         let end = [pid.to_le_bytes(), status.to_le_bytes()].concat();
         if tell_end.write_all(&end).is_err() {

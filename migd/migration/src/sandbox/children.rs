@@ -18,24 +18,9 @@ pub fn children_of(parent: i32) -> HashMap<i32, i32> {
         // The kernel has no CONFIG_PROC_CHILDREN.
         Err(_) => linux::proc::pids(),
     };
-    let inside =
-        |child| relations(child).filter(|(above, _)| *above == parent).map(|(_, inside)| (inside, child));
+    let inside = |child| {
+        let status = Status::read(child).ok()?;
+        (status.decimal("PPid")? as i32 == parent).then_some((status.inner_id()?, child))
+    };
     children.into_iter().filter_map(inside).collect()
-}
-
-/// The PID of a process' parent, and its own PID in its own PID namespace.
-fn relations(pid: i32) -> Option<(i32, i32)> {
-    let status = Status::read(pid).ok()?;
-    Some((status.decimal("PPid")? as i32, status.inner_id()?))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_child_is_found_by_its_number() {
-        let (parent, pid) = (std::os::unix::process::parent_id() as i32, std::process::id() as i32);
-        assert_eq!(relations(pid), Some((parent, pid)));
-    }
 }

@@ -283,6 +283,6 @@ pub fn complete(
         }
         _ => fork_all(),
     });
-    files::close_shared(given);
+    drop(given);
     forked.map(|()| members.iter().filter(|member| member.ppid == 0).map(|member| member.pid).collect())
 }

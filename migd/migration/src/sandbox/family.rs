@@ -74,7 +74,6 @@ impl<'a> Family<'a> {
         members: &'a [Member],
         sources: Sources<'a>,
         given: &'a Given,
-
         expected: &'a [i32],
     ) -> Family<'a> {
         let zombies =

@@ -263,11 +263,6 @@ fn open_many(files: &FilesImage, indices: &[usize], sources: Sources<'_>) -> Res
     Ok(opened.into_iter().collect::<Result<Vec<_>>>()?.into_iter().flatten().collect())
 }
 
-/// Closes the shared files in the process that has opened them.
-pub fn close_shared(given: Given) {
-    drop(given.own);
-}
-
 /// Builds the descriptor table of this process. Nothing else stays open but `keep`, which the table must not
 /// have. `given` are files that were opened before.
 pub fn build(

@@ -8,7 +8,7 @@ use super::mounts::{self, Stage};
 use anyhow::{Context, Result};
 use linux::wait;
 use nix::sys::prctl::set_pdeathsig;
-use nix::sys::signal::{SigSet, Signal, kill};
+use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use std::fs::File;
 use std::io::Write;
@@ -24,9 +24,7 @@ impl Guard {
 
     /// Waits for the end of PID 1 of the sandbox, or of the shepherd, and then ends what is left.
     pub fn watch(mut self, init: i32) -> Result<()> {
-        let mut signals = SigSet::empty();
-        signals.add(Signal::SIGCHLD);
-        signals.add(Signal::SIGTERM);
+        let signals = Signal::SIGCHLD | Signal::SIGTERM;
         signals.thread_block().context("cannot block signals")?;
         // Until here, the end of the shepherd ends this process.
         set_pdeathsig(Signal::SIGTERM).context("cannot ask to be told of the shepherd's end")?;

@@ -2,7 +2,7 @@
 
 use super::children::{children_of, find_child};
 use super::files::have_names;
-use super::protocol::{Command, Member, Report, Spawn};
+use super::protocol::{Command, Member, Report};
 use crate::time_for;
 use checkpoint::image::objects::ObjectKey;
 use checkpoint::image::{FileKind, FilesImage, OpenFile, ProcessImage};
@@ -148,13 +148,14 @@ impl Sandbox {
         self.view = Some(view);
     }
 
-    /// Runs `open`, by which `such` files of these tables are opened.
-    fn opening<'a, T>(
+    /// Gives a command by which `such` files of these tables are opened.
+    fn opening<'a>(
         &mut self,
         files: impl Iterator<Item = &'a FilesImage>,
         such: fn(&OpenFile) -> bool,
-        open: impl FnOnce(&mut Sandbox) -> Result<T, SandboxError>,
-    ) -> Result<T, SandboxError> {
+        command: &Command,
+        limit: Duration,
+    ) -> Result<Report, SandboxError> {
         let files: Vec<&FilesImage> = files.collect();
         // A few regular files are opened by their names, not by handles.
         let by_names = have_names(files.iter().copied());
@@ -168,10 +169,9 @@ impl Sandbox {
         // Several guests may have the same file.
         handles.sort_unstable();
         handles.dedup();
-        let view = self.view.clone();
-        view.iter().for_each(|view| view.expect_openings(&handles));
-        let opened = open(self);
-        view.iter().try_for_each(|view| view.have_opened()).map_err(SandboxError::Talk)?;
+        self.view.iter().for_each(|view| view.expect_openings(&handles));
+        let opened = self.ask(command, limit);
+        self.view.iter().try_for_each(|view| view.have_opened()).map_err(SandboxError::Talk)?;
         opened
     }
 
@@ -246,14 +246,9 @@ impl Sandbox {
     /// Starts the guests' leaders (parents come before their children) with their PIDs and their descriptors.
     /// The leaders run nothing yet. Returns their PIDs as the caller sees them.
     pub fn spawn(&mut self, images: &[ProcessImage]) -> Result<Vec<i32>, SandboxError> {
-        let members = images.iter().map(Member::of).collect();
-        self.opening(
-            images.iter().map(|image| &image.files),
-            |_| true,
-            |sandbox| {
-                sandbox.ask(&Command::Spawn(Spawn { members }), SPAWN_LIMIT + time_for(images.len()))?.done()
-            },
-        )?;
+        let command = Command::Spawn(images.iter().map(Member::of).collect());
+        let tables = images.iter().map(|image| &image.files);
+        self.opening(tables, |_| true, &command, SPAWN_LIMIT + time_for(images.len()))?.done()?;
         self.find(images.iter().map(|image| (image.pid, image.ppid)))
     }
 
@@ -301,31 +296,22 @@ impl Sandbox {
     /// Has PID 1 open the files of such a guest, until [`Sandbox::let_go`]. Returns PID 1's number of each
     /// file that [`super::files_to_open`] gives.
     pub fn open(&mut self, files: &FilesImage, owner: Owner) -> Result<Vec<i32>, SandboxError> {
-        self.opening(
-            std::iter::once(files),
-            |_| true,
-            |sandbox| sandbox.ask(&Command::Open(files.clone(), owner), SPAWN_LIMIT)?.numbers(),
-        )
+        let command = Command::Open(files.clone(), owner);
+        self.opening(std::iter::once(files), |_| true, &command, SPAWN_LIMIT)?.numbers()
     }
 
     /// Has PID 1 open the files that the expected processes have in common, until [`Sandbox::let_go`].
     pub fn share(&mut self, images: &[ProcessImage]) -> Result<(), SandboxError> {
-        let members = images.iter().map(Member::of).collect();
-        self.opening(
-            images.iter().map(|image| &image.files),
-            |file| file.shared != 0,
-            |sandbox| sandbox.ask(&Command::Share(Spawn { members }), SPAWN_LIMIT)?.done(),
-        )
+        let command = Command::Share(images.iter().map(Member::of).collect());
+        self.opening(images.iter().map(|image| &image.files), |file| file.shared != 0, &command, SPAWN_LIMIT)?
+            .done()
     }
 
     /// Like [`Sandbox::open`], for the process with this index among those that share files. The numbers count until
     /// the next call.
     pub fn open_of(&mut self, who: usize, files: &FilesImage) -> Result<Vec<i32>, SandboxError> {
-        self.opening(
-            std::iter::once(files),
-            |file| file.shared == 0,
-            |sandbox| sandbox.ask(&Command::OpenOf(who), SPAWN_LIMIT)?.numbers(),
-        )
+        self.opening(std::iter::once(files), |file| file.shared == 0, &Command::OpenOf(who), SPAWN_LIMIT)?
+            .numbers()
     }
 
     /// Takes another process that this thread traces: its PID as the caller sees it, and in the sandbox. Guests

@@ -9,7 +9,7 @@ use super::files::{self, Objects, Offered};
 use super::guard::Guard;
 use super::mounts::{self, Stage};
 use super::numbering::Numbering;
-use super::protocol::{Command, Report, Spawn};
+use super::protocol::{Command, Member, Report};
 use super::{namespaces, write_back};
 use anyhow::{Context, Result, bail};
 use linux::close_range::close_range;
@@ -119,8 +119,7 @@ impl<'a> Init<'a> {
     fn start(socket: &'a UnixStream, setup: Setup, numbering: Numbering) -> Result<Init<'a>> {
         nix::sys::stat::umask(nix::sys::stat::Mode::empty());
         files::raise_limit()?;
-        let mut set = SigSet::empty();
-        set.add(Signal::SIGCHLD);
+        let set = SigSet::from(Signal::SIGCHLD);
         sigprocmask(SigmaskHow::SIG_BLOCK, Some(&set), None).context("cannot block SIGCHLD")?;
         let children = SignalFd::with_flags(&set, SfdFlags::SFD_CLOEXEC | SfdFlags::SFD_NONBLOCK)
             .context("cannot listen for SIGCHLD")?;
@@ -194,8 +193,14 @@ impl<'a> Init<'a> {
 
     /// Carries out one command; `false`: PID 1 is to end.
     fn obey(&mut self) -> Result<bool> {
-        match local::receive(self.socket, Some(Duration::ZERO)) {
-            Ok(Some(Command::Objects(keys))) => {
+        let command = match local::receive(self.socket, Some(Duration::ZERO)) {
+            Ok(Some(command)) => command,
+            Ok(None) => return Ok(false),
+            Err(error) if error.kind() == std::io::ErrorKind::TimedOut => return Ok(true),
+            Err(error) => return Err(error).context("cannot hear the shepherd"),
+        };
+        match command {
+            Command::Objects(keys) => {
                 let files = local::receive_files(self.socket, keys.len());
                 let given = files.context("cannot receive the guests' memory").map(|files| {
                     let numbers = files.iter().map(AsRawFd::as_raw_fd).collect();
@@ -204,46 +209,46 @@ impl<'a> Init<'a> {
                 });
                 self.answer(given)?;
             }
-            Ok(Some(Command::Pids(blocks))) => self
+            Command::Pids(blocks) => self
                 .numbering
                 .add(blocks)
                 .into_iter()
                 .try_for_each(|event| self.report(&Report::Event(event)))?,
-            Ok(Some(Command::Adopt { pid })) => self.tops.push(pid),
-            Ok(Some(Command::Rename { host, domain })) => {
+            Command::Adopt { pid } => self.tops.push(pid),
+            Command::Rename { host, domain } => {
                 if let Err(error) = namespaces::name(&host, &domain) {
                     tracing::warn!("the guests see an old name of their home: {error:#}");
                 }
             }
-            Ok(Some(Command::Hide { pid })) => {
+            Command::Hide { pid } => {
                 if let Err(error) = mounts::hide(pid) {
                     tracing::debug!("the guests see who keeps their memory: {error:#}");
                 }
             }
-            Ok(Some(Command::ReplaceParent { pid })) => {
+            Command::ReplaceParent { pid } => {
                 if let Some(ancestors) = &mut self.ancestors {
                     let ends = ancestors.replace_parent(pid);
                     self.tell_ends(ends)?;
                 }
             }
-            Ok(Some(Command::Open(wanted, owner))) => {
+            Command::Open(wanted, owner) => {
                 let opened = files::open_all(&wanted, owner, &self.setup, &self.objects).map(|opened| {
                     self.opened = opened;
                     Report::Open(self.opened.iter().map(AsRawFd::as_raw_fd).collect())
                 });
                 self.answer(opened)?;
             }
-            Ok(Some(Command::Share(Spawn { members }))) => {
+            Command::Share(members) => {
                 let shared = Offered::share(members, &self.setup, &self.objects);
                 let shared = shared.map(|offered| self.offered = Some(offered));
                 self.answer(shared.map(|()| Report::Done))?;
             }
-            Ok(Some(Command::OpenOf(who))) => {
+            Command::OpenOf(who) => {
                 let offered = self.offered.as_mut().context("no files are shared");
                 let opened = offered.and_then(|offered| offered.open_of(who, &self.setup, &self.objects));
                 self.answer(opened.map(Report::Open))?;
             }
-            Ok(Some(Command::Keep { pid, fds })) => {
+            Command::Keep { pid, fds } => {
                 let copies: Result<Vec<_>, _> =
                     fds.into_iter().map(|fd| linux::fd::copy_of(pid, fd)).collect();
                 let kept = copies.context("cannot keep a mapped file").map(|copies| {
@@ -253,41 +258,38 @@ impl<'a> Init<'a> {
                 });
                 self.answer(kept)?;
             }
-            Ok(Some(Command::LetGo)) => {
+            Command::LetGo => {
                 self.offered = None;
                 self.objects.clear();
                 self.opened.clear();
             }
-            Ok(Some(Command::WriteBack)) => {
+            Command::WriteBack => {
                 if let Err(error) = write_back::start() {
                     // The kernel writes the files back all the same, but later.
                     tracing::warn!(%error, "what is written into mapped files may be seen late at home");
                 }
             }
-            Ok(Some(Command::Expect(announced))) => {
+            Command::Expect(announced) => {
                 let made = expected::make(&announced, &self.setup).map(|made| {
                     (self.expected, self.ancestors) = made;
                     Report::Done
                 });
                 self.answer(made)?;
             }
-            Ok(Some(Command::Spawn(spawn))) => {
-                let made = self.spawn(&spawn);
+            Command::Spawn(members) => {
+                let made = self.spawn(&members);
                 self.answer(made.map(|()| Report::Done))?;
             }
-            Ok(Some(Command::Kill { pid, signal })) if pid > 1 => {
+            Command::Kill { pid, signal } if pid > 1 => {
                 // The guest may have ended just now.
                 let _ = wait::kill(pid, signal);
             }
-            Ok(Some(Command::Kill { .. })) => {}
-            Ok(Some(Command::Vacate)) => self.vacate(),
-            Ok(Some(Command::Setup(setup))) => {
+            Command::Kill { .. } => {}
+            Command::Vacate => self.vacate(),
+            Command::Setup(setup) => {
                 let set = self.set_up_again(setup);
                 self.answer(set.map(|()| Report::Done))?;
             }
-            Ok(None) => return Ok(false),
-            Err(error) if error.kind() == std::io::ErrorKind::TimedOut => {}
-            Err(error) => return Err(error).context("cannot hear the shepherd"),
         }
         Ok(true)
     }
@@ -309,13 +311,12 @@ impl<'a> Init<'a> {
         self.numbering.begin_again(&self.setup)
     }
 
-    fn spawn(&mut self, wanted: &Spawn) -> Result<()> {
+    fn spawn(&mut self, members: &[Member]) -> Result<()> {
         if !self.tops.is_empty() {
             bail!("there are guests in this sandbox already");
         }
         let expected = std::mem::take(&mut self.expected);
-        self.tops =
-            expected::complete(&wanted.members, expected, &self.setup, &self.objects, &mut self.ancestors)?;
+        self.tops = expected::complete(members, expected, &self.setup, &self.objects, &mut self.ancestors)?;
         Ok(())
     }
 
@@ -323,8 +324,8 @@ impl<'a> Init<'a> {
     fn reap(&mut self) -> Result<bool> {
         for _ in 0..REAP_BATCH {
             match wait::any_child(libc::WUNTRACED | libc::WCONTINUED | libc::__WALL) {
-                Ok(Some((pid, status))) if self.tops.contains(&pid) => self.tell(pid, status)?,
-                Ok(Some(_)) | Err(Errno::EINTR) => {}
+                Ok(Some((pid, status))) => self.tell(pid, status)?,
+                Err(Errno::EINTR) => {}
                 Ok(None) | Err(Errno::ECHILD) => return Ok(false),
                 Err(errno) => return Err(errno).context("waitpid"),
             }
@@ -334,13 +335,13 @@ impl<'a> Init<'a> {
 
     /// Reports what the ancestors have heard of their children.
     fn tell_ends(&mut self, ends: Vec<(i32, i32)>) -> Result<()> {
-        ends.into_iter().try_for_each(|(pid, status)| match self.tops.contains(&pid) {
-            true => self.tell(pid, status),
-            false => Ok(()),
-        })
+        ends.into_iter().try_for_each(|(pid, status)| self.tell(pid, status))
     }
 
     fn tell(&mut self, pid: i32, status: i32) -> Result<()> {
+        if !self.tops.contains(&pid) {
+            return Ok(());
+        }
         let event = if libc::WIFSTOPPED(status) {
             SandboxEvent::Stopped { pid, signal: libc::WSTOPSIG(status) as u8 }
         } else if libc::WIFCONTINUED(status) {

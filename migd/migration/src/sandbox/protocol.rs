@@ -27,12 +27,6 @@ use linux::proc::status::Owner;
 use serde::{Deserialize, Serialize};
 use wire::sandbox::{Blocks, ProcessIds, SandboxEvent, Setup};
 
-/// The guests to start, parents before their children.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-pub struct Spawn {
-    pub members: Vec<Member>,
-}
-
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Member {
     /// The PID that the guest has at home, and gets in the sandbox.
@@ -74,8 +68,8 @@ pub enum Command {
     /// Make processes before the rest of their state is known. They run nothing, and memory can be placed in
     /// them. Parents come first.
     Expect(Vec<ProcessIds>),
-    /// Make the guests' processes. Comes once after each [`Command::Setup`].
-    Spawn(Spawn),
+    /// Make the guests' processes, parents before their children. Comes once after each [`Command::Setup`].
+    Spawn(Vec<Member>),
     /// The first guest has another parent at home.
     ReplaceParent {
         /// The parent's PID at home.
@@ -97,7 +91,7 @@ pub enum Command {
     /// Open the files of such a guest, which takes them from PID 1.
     Open(FilesImage, Owner),
     /// Open the files that these processes have in common. They exist already, and take their files from PID 1.
-    Share(Spawn),
+    Share(Vec<Member>),
     /// Open the other files of the process with this index, instead of those of the one before.
     OpenOf(usize),
     /// Keep copies of a task's descriptors, which further tasks take from PID 1.
