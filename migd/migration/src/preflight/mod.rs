@@ -84,11 +84,8 @@ pub(crate) fn inspect(
 
 /// The blockers of all processes. A blocker of a descendant names the descendant.
 fn of_all(root: i32, found: &Inventories) -> Vec<Blocker> {
-    let mut out = Vec::new();
-    for (pid, inventory) in found {
-        let blockers = named(inventory.blockers.clone()).into_iter();
-        out.extend(blockers.map(|blocker| of_one(root, *pid, blocker)));
-    }
+    let each = found.iter().flat_map(|(pid, one)| one.blockers.iter().map(|blocker| (*pid, blocker.clone())));
+    let mut out = of_each(root, each);
     let creds: Vec<_> =
         found.iter().filter_map(|&(pid, _)| Some((pid, Status::read(pid).ok()?.credentials(0)?))).collect();
     out.extend(rights::blockers(creds.iter().map(|(pid, creds)| (*pid, creds))));

@@ -177,9 +177,7 @@ struct Known(BTreeMap<(i32, i32), (Rc<OwnedFd>, u64)>);
 impl Known {
     fn look(&mut self, pid: i32) {
         let (Ok(at_home), Ok(pidfd)) = (homefs::device_of(pid), pidfd_open(pid)) else { return };
-        let Ok(entries) = std::fs::read_dir(format!("/proc/{pid}/fd")) else { return };
-        let numbers = entries.filter_map(|entry| entry.ok()?.file_name().to_str()?.parse::<i32>().ok());
-        for fd in numbers {
+        for fd in linux::proc::fds(pid) {
             if self.still(pid, fd).is_some() {
                 continue;
             }

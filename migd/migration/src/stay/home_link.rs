@@ -37,18 +37,16 @@ pub struct HomeLink {
 impl HomeLink {
     /// A link that is still to be accepted.
     pub fn new(page_streams: Arc<PageStreams>) -> HomeLink {
-        let (link, queue, credits, questions, was_welcomed, may_stay, shortage, is_out_of_memory) =
-            Default::default();
         HomeLink {
-            link,
-            queue,
-            credits,
             page_streams,
-            questions,
-            was_welcomed,
-            may_stay,
-            shortage,
-            is_out_of_memory,
+            link: OnceLock::new(),
+            queue: Arc::default(),
+            credits: Arc::default(),
+            questions: Mutex::default(),
+            was_welcomed: AtomicBool::new(false),
+            may_stay: AtomicBool::new(false),
+            shortage: Mutex::default(),
+            is_out_of_memory: AtomicBool::new(false),
         }
     }
 

@@ -22,8 +22,7 @@ use std::sync::atomic::{AtomicBool, AtomicI32, Ordering};
 use std::sync::{Arc, OnceLock};
 use wire::control::{HostEvent, HostOrder};
 use wire::control_socket::ControlServer;
-use wire::session::PulledFigures;
-use wire::session::{ToHome, ToHost};
+use wire::session::{PulledFigures, ToHome, ToHost};
 
 /// An event for the main thread.
 pub enum Event {
@@ -71,33 +70,20 @@ pub struct Stay {
 
 impl Stay {
     pub fn new(home: HomeLink, sender: Sender<Event>, daemon: ControlServer<HostEvent>) -> Stay {
-        let (
-            view,
-            freezing,
-            frozen_alone,
-            released,
-            guests,
-            leaving,
-            process_table,
-            lacks_memory,
-            left_at_home,
-            handles,
-        ) = Default::default();
-        let home = Arc::new(home);
         Stay {
-            home,
-            view,
+            home: Arc::new(home),
             sender,
             daemon,
-            freezing,
-            frozen_alone,
-            released,
-            guests,
-            leaving,
-            process_table,
-            lacks_memory,
-            left_at_home,
-            handles,
+            view: OnceLock::new(),
+            freezing: AtomicBool::new(false),
+            frozen_alone: AtomicI32::new(0),
+            released: AtomicBool::new(false),
+            guests: Mutex::default(),
+            leaving: AtomicBool::new(false),
+            process_table: Mutex::default(),
+            lacks_memory: AtomicBool::new(false),
+            left_at_home: Arc::default(),
+            handles: Handles::default(),
         }
     }
 

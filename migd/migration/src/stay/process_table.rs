@@ -2,6 +2,7 @@
 
 use super::{Event, Stay};
 use crate::sandbox;
+use crate::syscalls::caller::inner_id;
 use checkpoint::inspect::tree;
 use linux::proc::status::{Owner, Status};
 use std::collections::{BTreeSet, HashMap};
@@ -46,7 +47,7 @@ impl Found {
     pub fn of(pid: i32) -> Option<Found> {
         let status = Status::read(pid).ok()?;
         let inside = |key| status.numbers(key).last().map_or(0, |&number| number as i32);
-        let parent = status.decimal("PPid").and_then(|parent| Status::read(parent as i32).ok()?.inner_id());
+        let parent = status.decimal("PPid").and_then(|parent| inner_id(parent as i32));
         let ids = ProcessIds {
             pid: status.inner_id()?,
             ppid: parent?,
@@ -184,9 +185,8 @@ impl Stay {
 
     /// The PID on this node of a process of the sandbox.
     pub fn pid_here(&self, inside: i32) -> Option<i32> {
-        let is_it = |pid: &i32| Status::read(*pid).ok().and_then(|status| status.inner_id()) == Some(inside);
         let init = self.process_table.lock().init;
-        tree::descendants(init).into_iter().find(is_it)
+        tree::descendants(init).into_iter().find(|&pid| inner_id(pid) == Some(inside))
     }
 
     /// Whether a number in the sandbox is that of PID 1, or of another process that is no guest.

@@ -1,6 +1,6 @@
 //! The threads that wait for home on behalf of a guest's call. Starting a thread takes longer than most answers, so some stay.
 
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use std::io;
 use std::sync::mpsc::{Sender, channel};
 
@@ -9,10 +9,7 @@ const MOST_IDLE: usize = 4;
 
 type Work = Box<dyn FnOnce() + Send>;
 
-fn idle() -> MutexGuard<'static, Vec<Sender<Work>>> {
-    static IDLE: Mutex<Vec<Sender<Work>>> = Mutex::new(Vec::new());
-    IDLE.lock()
-}
+static IDLE: Mutex<Vec<Sender<Work>>> = Mutex::new(Vec::new());
 
 /// Does work in a thread that ends with it. The work may trace a guest.
 pub fn in_new_thread(work: impl FnOnce() + Send + 'static) -> io::Result<()> {
@@ -21,15 +18,15 @@ pub fn in_new_thread(work: impl FnOnce() + Send + 'static) -> io::Result<()> {
 
 /// Does work that leaves its thread as it was.
 pub fn in_any_thread(work: impl FnOnce() + Send + 'static) -> io::Result<()> {
-    let waiting = idle().pop();
+    let waiting = IDLE.lock().pop();
     if let Some(thread) = waiting {
         return thread.send(Box::new(work)).map_err(|_| io::ErrorKind::BrokenPipe.into());
     }
     in_new_thread(move || {
         work();
         let (give, given) = channel::<Work>();
-        while idle().len() < MOST_IDLE {
-            idle().push(give.clone());
+        while IDLE.lock().len() < MOST_IDLE {
+            IDLE.lock().push(give.clone());
             given.recv().into_iter().for_each(|work| work());
         }
     })

@@ -3,7 +3,8 @@
 //!
 //! The deputy has the PID, the ids and the session of its guest, so the kernel at home judges the call as it would there.
 
-use super::{Outcome, Supervision, errno_of, policy, reason};
+use super::caller::inner_id;
+use super::{Outcome, Supervision, errno_of, policy};
 use linux::proc::process_of;
 use linux::proc::status::Status;
 use linux::seccomp::{Answer, Call};
@@ -22,7 +23,7 @@ const LONGEST_PAUSE: Duration = Duration::from_millis(30);
 
 /// The PID in the sandbox of a thread's process.
 pub fn inside(tid: i32) -> i32 {
-    Status::read(process_of(tid)).ok().and_then(|status| status.inner_id()).unwrap_or(0)
+    inner_id(process_of(tid)).unwrap_or(0)
 }
 
 /// The group of a thread, by its number in the sandbox.
@@ -31,7 +32,7 @@ pub fn group_of(tid: i32) -> i32 {
 }
 
 pub fn retreat(call: &Call) -> Outcome {
-    Outcome::Retreat(policy::rule(call.nr).map_or("a call".into(), reason))
+    Outcome::Retreat(policy::rule(call.nr).map_or("a call", |rule| rule.name).into())
 }
 
 impl Supervision {

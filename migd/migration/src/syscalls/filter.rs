@@ -27,6 +27,8 @@ const JEQ: u16 = (libc::BPF_JMP | libc::BPF_JEQ | libc::BPF_K) as u16;
 
 const JGE: u16 = (libc::BPF_JMP | libc::BPF_JGE | libc::BPF_K) as u16;
 
+const JGT: u16 = (libc::BPF_JMP | libc::BPF_JGT | libc::BPF_K) as u16;
+
 const JSET: u16 = (libc::BPF_JMP | libc::BPF_JSET | libc::BPF_K) as u16;
 
 const JA: u16 = (libc::BPF_JMP | libc::BPF_JA) as u16;
@@ -96,15 +98,13 @@ fn assemble(own: i32, rules: &[Rule], stub: Option<u64>) -> Vec<Instruction> {
     asm.push(RET, 0, 0, ERRNO | libc::ENOSYS as u32);
     let mut told = Vec::new();
     asm.tree(&spans(rules), &mut told);
-    let end = asm.code.len();
     for at in told {
-        asm.land(at, end);
+        asm.land(at, asm.code.len());
     }
     if let Some(stub) = stub {
         asm.unless_in_stub(stub);
     }
-    let end = asm.code.len();
-    asm.land(foreign, end);
+    asm.land(foreign, asm.code.len());
     asm.push(RET, 0, 0, NOTIFY);
     asm.code
 }
@@ -152,7 +152,7 @@ fn run(program: &[Instruction], arch: u32, nr: i64, ip: u64, args: [u64; 6]) -> 
             JEQ => branch(acc == k),
             JGE => branch(acc >= k),
             JSET => branch(acc & k != 0),
-            0x25 => branch(acc > k),
+            JGT => branch(acc > k),
             JA => at += k as usize,
             AND => acc &= k,
             RET => return k,
@@ -261,8 +261,7 @@ impl Assembler {
                     self.push(LD, 0, 0, low(2));
                     self.allow_if_in(names);
                     told.push(self.jump());
-                    let next = self.code.len();
-                    self.land(other, next);
+                    self.land(other, self.code.len());
                 }
             }
             When::UnlessSelf(arg) => {
@@ -277,9 +276,7 @@ impl Assembler {
             When::UnlessOwnProcess(which) => {
                 self.push(LD, 0, 0, low(0));
                 told.push(self.far(JEQ, which, false));
-                self.push(LD, 0, 0, low(1));
-                self.allow_if(JEQ, 0);
-                self.allow_if(JEQ, self.own);
+                return self.rule(When::UnlessSelfOrZero(1), told);
             }
             When::Prlimit => return self.prlimit(told),
             When::SharedFile => return self.shared_file(told),
@@ -330,10 +327,7 @@ impl Assembler {
             self.push(LD, 0, 0, word);
             told.push(self.far(JEQ, 0, false));
         }
-        self.push(LD, 0, 0, low(0));
-        self.allow_if(JEQ, 0);
-        self.allow_if(JEQ, self.own);
-        told.push(self.jump());
+        self.rule(When::UnlessSelfOrZero(0), told);
     }
 
     /// mmap(addr, length, prot, flags, fd, offset).
@@ -353,7 +347,7 @@ impl Assembler {
         self.push(LD, 0, 0, IP);
         self.push(JGE, 0, 2, first);
         // A call from beyond the last byte is told.
-        self.push((libc::BPF_JMP | libc::BPF_JGT | libc::BPF_K) as u16, 1, 0, last);
+        self.push(JGT, 1, 0, last);
         self.push(RET, 0, 0, ALLOW);
     }
 }

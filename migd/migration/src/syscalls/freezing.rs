@@ -64,7 +64,7 @@ fn stop_with<'a>(
 ) -> Result<Tracee, TraceeError> {
     let freezing: Vec<Freezing<'_>> = supervisors.map(|shared| Freezing::begin(shared)).collect();
     let mut tracee = stop(&mut |turn| freezing.iter().for_each(|freezing| freezing.follow(turn)))?;
-    let has_slept = |tid| freezing.iter().any(|freezing| freezing.0.waiting().woken.contains(&tid));
+    let has_slept = |tid| freezing.iter().any(|freezing| freezing.0.waiting.lock().woken.contains(&tid));
     tracee.repeat_undecided(|tid, nr| is_told(nr) && !has_slept(tid));
     let own = freezing.iter().find(|freezing| freezing.0.guest == tracee.process());
     own.or(freezing.first()).inspect(|freezing| freezing.0.repeat_below_handlers(&tracee));
@@ -88,7 +88,7 @@ struct Freezing<'a>(&'a Supervision);
 
 impl Freezing<'_> {
     fn begin(shared: &Supervision) -> Freezing<'_> {
-        shared.waiting().interrupted = Some(HashSet::new());
+        shared.waiting.lock().interrupted = Some(HashSet::new());
         Freezing(shared)
     }
 
@@ -96,16 +96,18 @@ impl Freezing<'_> {
         match turn {
             Turn::Stops(tid) => self.0.let_go(tid),
             // The kernel repeats a call only on its way through a stop. Without one, the program would get the code for that as an error.
-            Turn::Runs(tid) => self.0.waiting().interrupted.iter_mut().for_each(|all| _ = all.remove(&tid)),
+            Turn::Runs(tid) => {
+                self.0.waiting.lock().interrupted.iter_mut().for_each(|all| _ = all.remove(&tid))
+            }
             Turn::Stalls => {}
-            Turn::GivesUp => self.0.waiting().interrupted = Some(HashSet::new()),
+            Turn::GivesUp => self.0.waiting.lock().interrupted = Some(HashSet::new()),
         }
     }
 }
 
 impl Drop for Freezing<'_> {
     fn drop(&mut self) {
-        let mut waiting = self.0.waiting();
+        let mut waiting = self.0.waiting.lock();
         waiting.interrupted = None;
         waiting.woken.clear();
     }
@@ -114,7 +116,7 @@ impl Drop for Freezing<'_> {
 impl Supervision {
     /// Notes that a call waits. `false`: a freeze has interrupted its thread, and the call is let go.
     pub fn admit(&self, call: &Call) -> bool {
-        let mut waiting = self.waiting();
+        let mut waiting = self.waiting.lock();
         if waiting.interrupted.as_ref().is_some_and(|interrupted| interrupted.contains(&call.tid)) {
             let _ = seccomp::answer(self.listener.as_fd(), call.id, waiting.release(call.tid, call.id));
             return false;
@@ -125,7 +127,7 @@ impl Supervision {
 
     /// Lets go the call of a thread that its tracer has interrupted.
     fn let_go(&self, tid: i32) {
-        let mut waiting = self.waiting();
+        let mut waiting = self.waiting.lock();
         if let Some(interrupted) = &mut waiting.interrupted {
             interrupted.insert(tid);
         }

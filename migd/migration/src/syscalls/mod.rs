@@ -56,7 +56,7 @@ use machine::priority;
 use nix::errno::Errno;
 use nix::poll::{PollFd, PollFlags, poll};
 use nix::sys::eventfd::{EfdFlags, EventFd};
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use policy::{Rule, What};
 use std::collections::HashMap;
 use std::io;
@@ -110,10 +110,14 @@ impl Outcome {
     /// The kernel here makes the call, or gives the right error.
     pub const NATIVE: Outcome = Outcome::Answer(Answer::Continue);
 
+    pub fn error(errno: Errno) -> Outcome {
+        Outcome::Answer(Answer::Error(errno))
+    }
+
     /// The call ends with home's result.
     pub fn of(reply: io::Result<Reply>) -> Outcome {
         match reply {
-            Ok(reply) if reply.result < 0 => Outcome::Answer(Answer::Error(errno_of(reply.result))),
+            Ok(reply) if reply.result < 0 => Outcome::error(errno_of(reply.result)),
             Ok(reply) => Outcome::Answer(Answer::Value(reply.result)),
             Err(_) => Outcome::Again,
         }
@@ -207,8 +211,8 @@ fn run(shared: &Arc<Supervision>, stop: &EventFd) {
             PollFd::new(stop.as_fd(), PollFlags::POLLIN),
         ];
         // A large job has thousands of supervisors. A call that is asked about may be held at any time.
-        let is_idle = shared.askers.load(Ordering::Acquire) == 0 && shared.waiting().calls.is_empty();
-        let is_idle = is_idle && shared.held().is_empty();
+        let is_idle = shared.askers.load(Ordering::Acquire) == 0 && shared.waiting.lock().calls.is_empty();
+        let is_idle = is_idle && shared.held.lock().is_empty();
         match poll(&mut ready, if is_idle { IDLE_LOOK_EVERY_MS } else { LOOK_EVERY_MS }) {
             Ok(_) | Err(Errno::EINTR) => {}
             Err(error) => return tracing::error!(%error, "the guest's calls are not supervised any more"),
@@ -235,7 +239,7 @@ fn run(shared: &Arc<Supervision>, stop: &EventFd) {
 impl Supervision {
     fn take(self: &Arc<Self>, call: Call) {
         REPORTED.fetch_add(1, Ordering::Relaxed);
-        self.waiting().receipts.note(&call);
+        self.waiting.lock().receipts.note(&call);
         if self.admit(&call) {
             self.tell(call);
         }
@@ -244,7 +248,7 @@ impl Supervision {
     /// Offers a call to each handler in turn. One that none of them takes is made at home.
     fn tell(self: &Arc<Self>, call: Call) {
         // The thread makes a new call, so the one before is over.
-        self.held().remove(&call.tid);
+        self.held.lock().remove(&call.tid);
         if call.arch == ARCH_X86_64
             && self.hooks.is_confined()
             && let Some(reason) = confined::needs_home(call.nr)
@@ -260,7 +264,7 @@ impl Supervision {
         match self.handlers.iter().find_map(|handler| Some((handler.screen(self, &call, rule)?, handler))) {
             Some((Verdict::Now(outcome), _)) => self.settle(call, outcome),
             Some((Verdict::Ask(what), handler)) => self.ask(call, what, Arc::clone(handler)),
-            None => self.settle(call, Outcome::Retreat(reason(rule))),
+            None => self.settle(call, Outcome::Retreat(rule.name.into())),
         }
     }
 
@@ -315,8 +319,7 @@ impl Supervision {
                 if self.hooks.is_local(call.tid) && vfork::holds_its_parent(process_of(call.tid)) =>
             {
                 tracing::warn!(reason, "a child that holds its parent up cannot come home: its call fails");
-                let _ = seccomp::answer(self.listener.as_fd(), call.id, Answer::Error(Errno::EAGAIN));
-                return self.forget(&call);
+                return self.settle(call, Outcome::error(Errno::EAGAIN));
             }
             Outcome::Again => None,
             // The caller was killed, which may be all that home has found wrong, or it makes its call again.
@@ -327,7 +330,7 @@ impl Supervision {
             }
         };
         // A freeze may have had the thread repeat its call meanwhile, and that one must not be forgotten.
-        let mut held = self.held();
+        let mut held = self.held.lock();
         if seccomp::is_waiting(self.listener.as_fd(), call.id) {
             held.insert(call.tid, Held { call, retreat, since: Instant::now() });
         }
@@ -335,7 +338,7 @@ impl Supervision {
 
     /// Forgets a call that was answered.
     fn forget(&self, call: &Call) {
-        let mut waiting = self.waiting();
+        let mut waiting = self.waiting.lock();
         if waiting.calls.get(&call.tid) == Some(&call.id) {
             waiting.calls.remove(&call.tid);
         }
@@ -344,7 +347,7 @@ impl Supervision {
     /// Forgets calls that wait no more, and asks again for those that have waited for long.
     fn look_at_held(self: &Arc<Self>) {
         let mut due = Vec::new();
-        self.held().retain(|_, held| {
+        self.held.lock().retain(|_, held| {
             if !seccomp::is_waiting(self.listener.as_fd(), held.call.id) {
                 return false;
             }
@@ -362,14 +365,6 @@ impl Supervision {
             }
         }
     }
-
-    fn waiting(&self) -> MutexGuard<'_, Waiting> {
-        self.waiting.lock()
-    }
-
-    fn held(&self) -> MutexGuard<'_, HashMap<i32, Held>> {
-        self.held.lock()
-    }
 }
 
 /// The error of a negative result. A result that is no known error counts as `EIO`.
@@ -378,10 +373,6 @@ pub fn errno_of(result: i64) -> Errno {
         None | Some(Errno::UnknownErrno) => Errno::EIO,
         Some(errno) => errno,
     }
-}
-
-pub fn reason(rule: &Rule) -> String {
-    rule.name.into()
 }
 
 /// The first look at a call.

@@ -49,7 +49,7 @@ impl Supervision {
 
     /// Pins a call. `None`: it has been let go.
     pub fn pin(&self, call: &Call) -> Option<Pinned<'_>> {
-        let mut waiting = self.waiting();
+        let mut waiting = self.waiting.lock();
         (waiting.calls.get(&call.tid) == Some(&call.id)).then(|| {
             waiting.calls.remove(&call.tid);
             Pinned { shared: self, call: Some(*call) }

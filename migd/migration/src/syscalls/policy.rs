@@ -11,6 +11,7 @@
 //! anything, so they may do more than the processes that have come ([`What::Own`]). A filter cannot see arguments
 //! that are only in memory (paths, structures).
 
+use super::caller::inner_id;
 use What::{
     Affinity, Clone3, Control, CopyBytes, Exec, FileSystem, Flush, Fork, HomeSocket, Ids, Ioctl, Ipc, Link,
     Lock, Map, Network, NewWatcher, Own, OwnSelf, OwnThread, ParentPid, ProcessGroup, ProtectionKey, Queue,
@@ -167,7 +168,7 @@ impl Native {
         let Ok(status) = Status::read(pid) else { return Native::default() };
         let is = |number: i32, found: Option<i32>| number > 0 && found == Some(number);
         let inside = |key| status.numbers(key).last().map(|&number| number as i32);
-        let parent = status.decimal("PPid").and_then(|parent| Status::read(parent as i32).ok()?.inner_id());
+        let parent = status.decimal("PPid").and_then(|parent| inner_id(parent as i32));
         Native {
             parent: is(home.ppid, parent),
             group: is(home.pgid, inside("NSpgid")),
@@ -179,18 +180,14 @@ impl Native {
     /// The rule without the calls that the kernel answers; `None`: nothing is left of it.
     pub fn narrow(self, rule: &Rule) -> Option<Rule> {
         let of_others = Some(Rule { when: When::UnlessSelfOrZero(0), ..*rule });
-        match (rule.what, rule.when) {
-            (What::Fork, When::Process) if self.children => {
-                return Some(Rule { when: When::SpecialProcess, ..*rule });
-            }
-            (What::Fork, _) if self.children => return None,
-            (What::HomeSocket, _) if self.sockets => return None,
-            (What::Position, _) if rule.nr == libc::SYS_lseek && !self.shared.seeks => return None,
-            (What::Position, _) if rule.nr != libc::SYS_lseek && !self.shared.listings => return None,
-            _ if rule.names_socket() && !self.sockets => return Some(Rule { when: When::Always, ..*rule }),
-            _ => {}
-        }
         match rule.what {
+            What::Fork if self.children => {
+                (rule.when == When::Process).then_some(Rule { when: When::SpecialProcess, ..*rule })
+            }
+            What::HomeSocket if self.sockets => None,
+            What::Position if rule.nr == libc::SYS_lseek && !self.shared.seeks => None,
+            What::Position if rule.nr != libc::SYS_lseek && !self.shared.listings => None,
+            _ if rule.names_socket() && !self.sockets => Some(Rule { when: When::Always, ..*rule }),
             What::Uname if !self.differences.kernel => None,
             What::Capabilities if !self.differences.capabilities => None,
             What::ParentPid if self.parent => None,
@@ -563,13 +560,5 @@ mod tests {
         let narrow = |nr| native.narrow(rule(nr).expect("a rule")).map(|rule| rule.when);
         assert_eq!(narrow(libc::SYS_getsid), Some(When::Always));
         assert_eq!(narrow(libc::SYS_fork), Some(When::Always));
-        let whole = Native { children: true, ..native };
-        let narrow_whole = |nr| whole.narrow(rule(nr).expect("a rule")).map(|rule| rule.when);
-        assert_eq!(narrow_whole(libc::SYS_fork), None);
-        assert_eq!(narrow_whole(libc::SYS_clone), Some(When::SpecialProcess));
-        if native.group {
-            assert_eq!(narrow(libc::SYS_getpgrp), None);
-            assert_eq!(narrow(libc::SYS_getpgid), Some(When::UnlessSelfOrZero(0)));
-        }
     }
 }

@@ -11,7 +11,7 @@ use nix::errno::Errno;
 use nix::fcntl::{OFlag, OpenHow, ResolveFlag, open, openat2};
 use nix::sys::stat::Mode;
 use parking_lot::Mutex;
-use std::collections::HashMap;
+use std::collections::BTreeMap;
 use std::ffi::CString;
 use std::fs::File;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
@@ -25,7 +25,7 @@ const MAX_KNOWN: usize = 4096;
 type Program = (u64, i64, u32);
 
 /// Whether programs have capabilities. Home is asked for these, which a build would otherwise do a thousand times.
-static KNOWN: Mutex<Option<HashMap<Program, bool>>> = Mutex::new(None);
+static KNOWN: Mutex<BTreeMap<Program, bool>> = Mutex::new(BTreeMap::new());
 
 /// The reason why the program that the call names has to be started at home. A program that is not found has none: the kernel
 /// has the right error.
@@ -147,11 +147,10 @@ fn gives_rights(
     }
     let has = has_capabilities(program);
     let mut known = KNOWN.lock();
-    let all = known.get_or_insert_default();
-    if all.len() >= MAX_KNOWN {
-        all.clear();
+    if known.len() >= MAX_KNOWN {
+        known.clear();
     }
-    all.insert(key(found), has);
+    known.insert(key(found), has);
     has
 }
 
@@ -161,8 +160,7 @@ fn key(found: &libc::statx) -> Program {
 
 /// Whether a program has capabilities, if that is remembered.
 fn known_capabilities(found: &libc::statx) -> Option<bool> {
-    let mut known = KNOWN.lock();
-    known.get_or_insert_default().get(&key(found)).copied()
+    KNOWN.lock().get(&key(found)).copied()
 }
 
 /// Finds a file in the sandbox of a thread, as a place only. `follows`: a link at the end of the path is followed.

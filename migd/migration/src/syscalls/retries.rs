@@ -106,7 +106,7 @@ impl Supervision {
             && memory::read(call.tid, at, registers.as_flattened_mut()).is_ok()
             && let Some(failed) = self.failed_call(call.tid, &registers)
             && seccomp::is_waiting(self.listener.as_fd(), call.id)
-            && self.waiting().receipts.repeats(&failed)
+            && self.waiting.lock().receipts.repeats(&failed)
         {
             rewind(at, registers, &failed);
         }
@@ -116,7 +116,7 @@ impl Supervision {
     /// Rewrites the frames of the handlers that a freeze has met, as these may return on another node.
     pub fn repeat_below_handlers(&self, tracee: &Tracee) {
         // A handler blocks its own signal. Pools of waiting threads are passed over until a call has been lost, to keep the freeze short.
-        let has_lost = self.waiting().receipts.has_lost;
+        let has_lost = self.waiting.lock().receipts.has_lost;
         let may_handle = |thread: &&ThreadState| {
             thread.sigmask != 0 && (has_lost || thread.regs.orig_rax() != libc::SYS_futex as u64)
         };

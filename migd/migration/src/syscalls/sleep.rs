@@ -52,7 +52,7 @@ impl Supervision {
 
     /// Lets the kernel make a call that a signal has met already, if it is one. It fails with `EINTR` instead of sleeping.
     pub fn continues_awake(&self, call: &Call) -> bool {
-        let is_one = self.waiting().receipts.must_not_sleep(call);
+        let is_one = self.waiting.lock().receipts.must_not_sleep(call);
         is_one && self.answer_and_stop(call, Answer::Continue, restart::fail_interrupted)
     }
 
@@ -100,7 +100,7 @@ impl<'a> Sleep<'a> {
 
     /// Whether the call still waits for its answer.
     pub fn goes_on(&self) -> bool {
-        self.shared.waiting().calls.get(&self.call.tid) == Some(&self.call.id)
+        self.shared.waiting.lock().calls.get(&self.call.tid) == Some(&self.call.id)
     }
 
     /// How long the call would have slept at home. `None`: it has not had to.
@@ -120,7 +120,7 @@ impl<'a> Sleep<'a> {
     /// Notes that the call has moved so many bytes. A freeze ends it with their number, and has its thread make a call for the rest.
     pub fn has_moved(&mut self, bytes: u64) {
         self.shared.secure_answer(self.call);
-        self.shared.waiting().asleep.insert(self.call.id, Answer::Value(bytes as i64));
+        self.shared.waiting.lock().asleep.insert(self.call.id, Answer::Value(bytes as i64));
         self.pause = FIRST_PAUSE;
     }
 
@@ -131,14 +131,14 @@ impl<'a> Sleep<'a> {
 
     /// Like [`Sleep::nap`], for a caller that makes the pause in another way.
     pub fn lie_down(&mut self, interrupted: Answer) -> Result<(), Outcome> {
-        if self.shared.waiting().receipts.must_not_sleep(self.call) {
+        if self.shared.waiting.lock().receipts.must_not_sleep(self.call) {
             return Err(Outcome::Answer(match interrupted {
                 Answer::Interrupted | Answer::InterruptedForGood => Answer::Error(Errno::EINTR),
                 part => part,
             }));
         }
         self.since.get_or_insert_with(Instant::now);
-        self.shared.waiting().asleep.insert(self.call.id, interrupted);
+        self.shared.waiting.lock().asleep.insert(self.call.id, interrupted);
         let status = Status::read(self.call.tid).map_err(|_| Outcome::Nothing)?;
         let pending = |key| status.mask(key).unwrap_or(0) & !status.mask("SigBlk").unwrap_or(0);
         let (own, common) = (pending("SigPnd"), pending("ShdPnd"));
@@ -157,6 +157,6 @@ impl<'a> Sleep<'a> {
 
 impl Drop for Sleep<'_> {
     fn drop(&mut self) {
-        self.shared.waiting().asleep.remove(&self.call.id);
+        self.shared.waiting.lock().asleep.remove(&self.call.id);
     }
 }

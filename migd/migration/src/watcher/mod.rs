@@ -174,12 +174,10 @@ impl Hub {
             _ => key_of(pid),
         };
         let key = key.ok_or(io::ErrorKind::NotFound)?;
-        if let (
-            Question::Follow(destination)
-            | Question::Prepare(destination)
-            | Question::Mark { destination, .. },
-            false,
-        ) = (&question, self.jobs.contains_key(&key))
+        if let Question::Follow(destination)
+        | Question::Prepare(destination)
+        | Question::Mark { destination, .. } = &question
+            && !self.jobs.contains_key(&key)
         {
             self.jobs.insert(key, Thread::start(pid, destination.clone(), Arc::clone(&self.mounts))?);
         }

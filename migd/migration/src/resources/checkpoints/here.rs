@@ -80,14 +80,7 @@ impl Checkpoints {
         if wish.is_whole {
             series.begin_chain(wish.reader);
         }
-        let begun = Begun {
-            epoch: 0,
-            id,
-            destination: destination.clone(),
-            host: None,
-            marking: None,
-            is_called_off: false,
-        };
+        let begun = Begun::new(0, id, destination.clone());
         let Some(mut out) = self.write_from_here(job, begun, earlier)? else { return Ok(()) };
         let (reflinked, watcher, first) = (&mut self.reflinked, &self.watcher, job.args.pid);
         // The writer hears that the watcher has failed.
@@ -122,14 +115,8 @@ impl Checkpoints {
         };
         let (marking, reader) = (self.marking(job, epoch, &destination, None), destination.owner.uid);
         // If it fails, the first checkpoint away follows at once.
-        let begun = Begun {
-            epoch,
-            id: None,
-            destination,
-            host: None,
-            marking: Some(Arc::clone(&marking)),
-            is_called_off: true,
-        };
+        let mut begun = Begun::new(epoch, None, destination);
+        (begun.marking, begun.is_called_off) = (Some(Arc::clone(&marking)), true);
         job.plan.iter_mut().for_each(|(_, due)| *due = Instant::now());
         let out = self.write_from_here(job, begun, Chain::default()).ok()??;
         Some(Departure::Checkpoint(Taking { out, marking, reader }))
@@ -197,10 +184,10 @@ impl Departure {
         let marking = match self {
             Departure::Checkpoint(taking) => &taking.marking,
             Departure::Journal(writer) => {
-                return writer
-                    .take()
-                    .into_iter()
-                    .for_each(|it| view.journal().mark(it, HashSet::new(), false));
+                if let Some(writer) = writer.take() {
+                    view.journal().mark(writer, HashSet::new(), false);
+                }
+                return;
             }
         };
         // No host has told these directories, and no path leads to them.

@@ -166,14 +166,8 @@ impl Checkpoints {
         host.expect_freeze(epoch, move |view, frozen_files| marks.mark(view, frozen_files));
         host.queue.reset();
         job.view.iter().for_each(|view| view.await_directories());
-        let begun = Begun {
-            epoch,
-            id,
-            destination,
-            host: Some(host.clone()),
-            marking: Some(marking),
-            is_called_off: false,
-        };
+        let begun =
+            Begun { host: Some(host.clone()), marking: Some(marking), ..Begun::new(epoch, id, destination) };
         self.write(job, begun, host.name.clone(), earlier, Source::of_host(host, epoch, wish))
     }
 
@@ -195,7 +189,6 @@ impl Checkpoints {
             node,
             earlier,
             marking,
-
             source,
         };
         let writer = match &mut self.writer {

@@ -65,6 +65,12 @@ pub struct Begun {
     is_called_off: bool,
 }
 
+impl Begun {
+    fn new(epoch: u64, id: Option<u64>, destination: Destination) -> Begun {
+        Begun { epoch, id, destination, host: None, marking: None, is_called_off: false }
+    }
+}
+
 /// The state of the subtree's checkpoints.
 #[derive(Default)]
 pub struct Checkpoints {

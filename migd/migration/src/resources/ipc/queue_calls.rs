@@ -5,7 +5,7 @@
 
 use super::messages::{Question, QueueRequest};
 use super::system_v_calls;
-use crate::syscalls::caller::person_of;
+use crate::syscalls::caller::{bytes_at, person_of};
 use crate::syscalls::deputy_calls::retreat;
 use crate::syscalls::sleep::{Sleep, Wakeup};
 use crate::syscalls::{Outcome, Supervision, descriptors, errno_of};
@@ -24,10 +24,6 @@ use wire::session::{AT_HOME_ONLY, Reply};
 
 /// Wakes waiting calls when a guest has changed a queue.
 static WAKEUP: Wakeup = Wakeup::new();
-
-fn failure(errno: Errno) -> Outcome {
-    Outcome::Answer(Answer::Error(errno))
-}
 
 /// Reads a structure of `long`s. `None`: its address is 0.
 fn words<const N: usize>(call: &Call, argument: usize) -> Result<Option<[i64; N]>, Errno> {
@@ -48,20 +44,20 @@ fn put(call: &Call, argument: usize, bytes: &[u8]) -> Result<(), Errno> {
 }
 
 fn requested(call: &Call, guest: BorrowedFd<'_>) -> Result<QueueRequest, Outcome> {
-    let name = || string_at(call.tid, call.args[0]).ok_or(failure(Errno::EFAULT));
+    let name = || string_at(call.tid, call.args[0]).ok_or(Outcome::error(Errno::EFAULT));
     let handle = || descriptors::handle_of(guest, call.args[0]);
     Ok(match call.nr {
         libc::SYS_mq_open => {
             let umask = Status::read(call.tid).ok().and_then(|status| status.umask());
             let mode = call.args[2] as u32 & !umask.ok_or(Outcome::Again)?;
-            let attributes = words(call, 3).map_err(failure)?;
+            let attributes = words(call, 3).map_err(Outcome::error)?;
             QueueRequest::Open { name: name()?, flags: call.args[1] as i32, mode, attributes }
         }
         libc::SYS_mq_unlink => QueueRequest::Unlink(name()?),
         libc::SYS_mq_timedsend if call.args[2] > QueueRequest::LONGEST => return Err(retreat(call)),
         libc::SYS_mq_timedsend => {
-            let (handle, mut text) = (handle()?, vec![0; call.args[2] as usize]);
-            memory::read(call.tid, call.args[1], &mut text).map_err(failure)?;
+            let handle = handle()?;
+            let text = bytes_at(call, call.args[1], call.args[2] as usize).map_err(Outcome::error)?;
             QueueRequest::Send(handle, text, call.args[3] as u32)
         }
         libc::SYS_mq_timedreceive => QueueRequest::Receive(handle()?, call.args[2]),
@@ -113,7 +109,7 @@ fn deliver(call: &Call, guest: BorrowedFd<'_>, mut reply: Reply) -> Result<i64, 
 /// Has home make a call, as often as it would have to wait.
 pub fn on_queue(calls: &Supervision, call: &Call, guest: BorrowedFd<'_>) -> Outcome {
     let begun = Instant::now();
-    let (deadline, request) = match (deadline(call).map_err(failure), requested(call, guest)) {
+    let (deadline, request) = match (deadline(call).map_err(Outcome::error), requested(call, guest)) {
         (Ok(deadline), Ok(request)) => (deadline, request),
         (Err(outcome), _) | (_, Err(outcome)) => return outcome,
     };
@@ -151,13 +147,13 @@ pub fn on_queue(calls: &Supervision, call: &Call, guest: BorrowedFd<'_>) -> Outc
             AT_HOME_ONLY => return retreat(call),
             Errno::EAGAIN if sleep.time().is_some() || flags(call) == 0 => {
                 if UNIX_EPOCH.elapsed().is_ok_and(|now| now >= deadline) {
-                    return failure(Errno::ETIMEDOUT);
+                    return Outcome::error(Errno::ETIMEDOUT);
                 }
                 if let Err(outcome) = sleep.nap(Answer::Interrupted) {
                     return outcome;
                 }
             }
-            errno => return failure(errno),
+            errno => return Outcome::error(errno),
         }
     }
 }

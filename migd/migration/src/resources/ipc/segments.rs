@@ -94,14 +94,7 @@ impl Segments {
         }
         Ok(())
     }
-}
 
-fn blocked(id: i32, why: &str) -> MoveError {
-    let what = format!("System V shared memory: segment {id}, which {why}");
-    MoveError::Blocked(vec![Blocker { kind: "mapping".into(), what }])
-}
-
-impl Segments {
     /// Holds the segments of frozen processes that leave.
     pub fn hold_segments(&mut self, job: &Job, images: &[ProcessImage]) -> Result<(), MoveError> {
         let mut mappings = BTreeMap::<i32, Vec<(i32, &Vma)>>::new();
@@ -116,17 +109,8 @@ impl Segments {
             }
             let unheld = |error| blocked(id, &format!("cannot be held for it at home: {error}"));
             let held = Held::of(ours[0].0, ours[0].1).map_err(unheld)?;
-            self.0.insert(
-                id,
-                HeldSegment {
-                    held,
-                    mappings: ours
-                        .iter()
-                        .map(|(pid, vma)| (*pid, vma.start, carry::is_written(vma)))
-                        .collect(),
-                    paths: Vec::new(),
-                },
-            );
+            let mappings = ours.iter().map(|(pid, vma)| (*pid, vma.start, carry::is_written(vma))).collect();
+            self.0.insert(id, HeldSegment { held, mappings, paths: Vec::new() });
         }
         Ok(())
     }
@@ -142,4 +126,9 @@ impl Segments {
             }
         }
     }
+}
+
+fn blocked(id: i32, why: &str) -> MoveError {
+    let what = format!("System V shared memory: segment {id}, which {why}");
+    MoveError::Blocked(vec![Blocker { kind: "mapping".into(), what }])
 }

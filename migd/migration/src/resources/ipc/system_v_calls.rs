@@ -77,10 +77,8 @@ pub fn ipc(calls: &Supervision, call: &Call) -> Outcome {
                     Err(outcome) => return outcome,
                 }
             }
-            Errno::EINVAL if sleep.time().is_some() => {
-                return Outcome::Answer(Answer::Error(Errno::EIDRM));
-            }
-            errno => return Outcome::Answer(Answer::Error(errno)),
+            Errno::EINVAL if sleep.time().is_some() => return Outcome::error(Errno::EIDRM),
+            errno => return Outcome::error(errno),
         }
         sleep.pause();
     }

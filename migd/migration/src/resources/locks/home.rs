@@ -2,14 +2,13 @@
 
 use super::messages::{LeaseCall, LockRequest, Question};
 use crate::error::MoveError;
-use crate::job::Place;
-use crate::job::deputies::{Away, Member};
-use crate::job::{self, Job};
+use crate::job::deputies::Away;
+use crate::job::{Job, Place};
 use crate::resources::interface::{Answered, Asked, HomeSide};
 use api::Blocker;
-use checkpoint::deputy::{Deputy, pass_directly};
+use checkpoint::deputy::pass_directly;
 use checkpoint::image::{LockKind, ProcessImage};
-use checkpoint::tracee::{TraceeError, goes_on};
+use checkpoint::tracee::goes_on;
 use linux::{file_identity, file_lock};
 use nix::errno::Errno;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd};
@@ -73,7 +72,7 @@ fn reply(job: &mut Job, asked: &Asked<'_>, question: Question) -> Result<Reply, 
 
 /// Whether a deputy still has this file open for a descriptor that its guest has closed.
 fn owes_close_of(job: &Job, file: BorrowedFd<'_>) -> bool {
-    let job::Place::Away(away) = &job.place else { return false };
+    let Place::Away(away) = &job.place else { return false };
     let identity = |pid: i32, fd: i32| file_identity::of(format!("/proc/{pid}/fd/{fd}").as_ref()).ok();
     away.members.iter().any(|member| {
         let mut owed = member.carried.fds.iter().filter(|(_, of)| job.closing.contains(of));
@@ -84,10 +83,7 @@ fn owes_close_of(job: &Job, file: BorrowedFd<'_>) -> bool {
 
 /// Carries out a request, which never waits.
 pub fn answer(file: BorrowedFd<'_>, request: &LockRequest) -> Reply {
-    match carry_out(file, request) {
-        Ok(bytes) => Reply { result: 0, bytes },
-        Err(errno) => Reply { result: -i64::from(errno as i32), bytes: Vec::new() },
-    }
+    carry_out(file, request).map_or_else(Reply::refused, |bytes| Reply { result: 0, bytes })
 }
 
 fn carry_out(file: BorrowedFd<'_>, request: &LockRequest) -> Result<Vec<u8>, Errno> {
@@ -108,7 +104,7 @@ fn carry_out(file: BorrowedFd<'_>, request: &LockRequest) -> Result<Vec<u8>, Err
 
 /// The answer to a question that must be asked again.
 pub fn later() -> Reply {
-    Reply { result: -i64::from(libc::EINTR), bytes: Vec::new() }
+    Reply::refused(Errno::EINTR)
 }
 
 /// The answer if a step of a deputy has failed. The guest of one that was killed must not live to see an error.
@@ -148,22 +144,15 @@ pub fn pass(
             return Err(later());
         }
         let mut passed = Ok(());
-        let member = away.members.remove(at).with_deputy(|deputy, _| {
-            let (mut tracee, caught) = deputy.freeze()?;
-            passed = pass_directly(&mut tracee, (fd, file, false));
-            Deputy::park_prefilled(tracee, caught)
-        });
-        let member: Result<Member, TraceeError> = member;
-        match member {
+        let give = |tracee: &mut _, _: &_| passed = pass_directly(tracee, (fd, file, false));
+        match away.members.remove(at).while_frozen(give) {
             Ok(member) => away.members.insert(at, member),
             Err(error) => {
                 away.host.kill_guest(Some(owner));
                 return Err(failed(owner, error));
             }
         }
-        if let Err(error) = passed {
-            return Err(failed(owner, error));
-        }
+        passed.map_err(|error| failed(owner, error))?;
         away.members[at].carried.fds.insert(fd, handle);
         away.members[at].carried.locked.remove(&fd);
     }
@@ -182,10 +171,9 @@ pub fn lock(
     command: i32,
     range: &[u8],
 ) -> Reply {
-    let refused = |errno: i32| Reply { result: -i64::from(errno), bytes: Vec::new() };
-    let Ok(mut range) = range.try_into() else { return refused(libc::EINVAL) };
+    let Ok(mut range) = range.try_into() else { return Reply::refused(Errno::EINVAL) };
     if ![libc::F_SETLK, libc::F_GETLK].contains(&command) {
-        return refused(libc::EINVAL);
+        return Reply::refused(Errno::EINVAL);
     }
     let at = match pass(away, owner, (fd, handle, file)) {
         Ok(at) => at,

@@ -5,6 +5,7 @@ use super::leases;
 use super::messages::{self, LockRequest, Question};
 use super::own::{Holder, OwnLocks};
 use crate::resources::interface::HostSide;
+use crate::syscalls::caller::{bytes_at, inner_id};
 use crate::syscalls::deputy_calls::DEPUTY_LIMIT;
 use crate::syscalls::hooks::SupervisorHooks;
 use crate::syscalls::policy::{Rule, What};
@@ -13,8 +14,6 @@ use crate::syscalls::{Handler, Outcome, Supervision, Verdict, descriptors, errno
 use checkpoint::image::ProcessImage;
 use linux::file_lock::RANGE_BYTES;
 use linux::proc::process_of;
-use linux::proc::status::Status;
-use linux::process_vm as memory;
 use linux::seccomp::{self, Answer, Call};
 use machine::process::info_of;
 use nix::errno::Errno;
@@ -91,33 +90,29 @@ fn ask_home(hooks: &dyn SupervisorHooks, handle: u64, request: &LockRequest) -> 
     ask()
 }
 
-/// The request of a call, and whether the caller wants to wait. `None`: the call is about no such lock. An error: its
-/// argument cannot be read.
-fn requested(call: &Call) -> Option<Result<(LockRequest, bool), Errno>> {
+/// The request of a call, and whether the caller wants to wait. An error is the outcome of a call that is about no
+/// such lock, or whose argument cannot be read.
+fn requested(call: &Call, name: &str) -> Result<(LockRequest, bool), Outcome> {
     if call.nr == libc::SYS_flock {
         let operation = call.args[1] as i32;
         let waits = operation & (libc::LOCK_NB | libc::LOCK_UN) == 0;
-        return Some(Ok((LockRequest::Whole(operation | libc::LOCK_NB), waits)));
+        return Ok((LockRequest::Whole(operation | libc::LOCK_NB), waits));
     }
     let command = call.args[1] as i32;
     let is_own = [libc::F_GETLK, libc::F_SETLK, libc::F_SETLKW].contains(&command);
     if !is_own && ![libc::F_OFD_GETLK, libc::F_OFD_SETLK, libc::F_OFD_SETLKW].contains(&command) {
-        return None;
+        return Err(Outcome::Retreat(name.into()));
     }
-    let mut bytes = vec![0; RANGE_BYTES];
-    if memory::read(call.tid, call.args[2], &mut bytes).is_err() {
-        return Some(Err(Errno::EFAULT));
-    }
+    let bytes = bytes_at(call, call.args[2], RANGE_BYTES).map_err(|_| Outcome::error(Errno::EFAULT))?;
     if is_own {
-        let owner = Status::read(process_of(call.tid)).ok().and_then(|status| status.inner_id());
-        let Some(owner) = owner else { return Some(Err(Errno::ENOLCK)) };
+        let owner = inner_id(process_of(call.tid)).ok_or(Outcome::error(Errno::ENOLCK))?;
         let waits = command == libc::F_SETLKW;
         let command = if waits { libc::F_SETLK } else { command };
-        return Some(Ok((LockRequest::Own(owner, call.args[0] as i32, command, bytes), waits)));
+        return Ok((LockRequest::Own(owner, call.args[0] as i32, command, bytes), waits));
     }
     let waits = command == libc::F_OFD_SETLKW;
     let command = if waits { libc::F_OFD_SETLK } else { command };
-    Some(Ok((LockRequest::Range(command, bytes), waits)))
+    Ok((LockRequest::Range(command, bytes), waits))
 }
 
 /// Makes a range that counts from the position here, as those of lockf(3) do, count from the file's start. A shared position and
@@ -162,12 +157,8 @@ fn ask(
         return ask_home(&**hooks, handle, request).map(Some);
     };
     let Some(pinned) = shared.pin(call) else { return Ok(None) };
-    let holder = info_of(pid, fd).and_then(|info| info.number("ino", 10)).map(|file| Holder {
-        owner,
-        pid,
-        file,
-        fds: [fd].into(),
-    });
+    let file = info_of(pid, fd).and_then(|info| info.number("ino", 10));
+    let holder = file.map(|file| Holder { owner, pid, file, fds: [fd].into() });
     let reply = ask_home(&**hooks, handle, request)?;
     let (libc::F_SETLK, 0, Some(holder)) = (command, reply.result, holder) else { return Ok(Some(reply)) };
     turn.granted(call.tid, holder, reply.bytes == [1], || pinned.answer(Answer::Continue));
@@ -184,10 +175,9 @@ pub fn lock(
     guest: BorrowedFd<'_>,
 ) -> Outcome {
     let Supervision { hooks, listener, .. } = shared;
-    let (mut request, waits) = match requested(call) {
-        Some(Ok(requested)) => requested,
-        Some(Err(errno)) => return Outcome::Answer(Answer::Error(errno)),
-        None => return Outcome::Retreat(name.into()),
+    let (mut request, waits) = match requested(call, name) {
+        Ok(requested) => requested,
+        Err(outcome) => return outcome,
     };
     let handle = match descriptors::handle_of(guest, call.args[0]) {
         Ok(handle) => handle,
@@ -228,7 +218,7 @@ pub fn lock(
                 Ok(()) => continue,
                 Err(outcome) => return outcome,
             },
-            _ => return Outcome::Answer(Answer::Error(errno)),
+            _ => return Outcome::error(errno),
         }
         sleep.pause();
     }

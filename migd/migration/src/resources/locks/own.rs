@@ -142,7 +142,7 @@ impl OwnLocks {
     /// Takes in the locks that processes have brought along, each given with its PID on this node. The kernel here has
     /// these locks. The locks of earlier guests are forgotten.
     pub fn bring<'a>(&self, processes: impl Iterator<Item = (i32, &'a ProcessImage)>) {
-        let mut holders = self.holders();
+        let mut holders = self.holders.lock();
         holders.all.clear();
         holders.dead.clear();
         for (pid, image) in processes {
@@ -162,7 +162,7 @@ impl OwnLocks {
 
     /// Whether deputies may have locks that have ended here.
     pub fn have_ended(&self) -> bool {
-        !self.ended().is_empty() || !self.holders().dead.is_empty()
+        !self.ended().is_empty() || !self.holders.lock().dead.is_empty()
     }
 
     /// Whether a process that goes on has ended such a lock.
@@ -173,7 +173,7 @@ impl OwnLocks {
     /// Waits until such locks have ended at home, or the time has come.
     pub fn await_ends(self: &Arc<Self>, hooks: &dyn SupervisorHooks, until: Instant) {
         self.turn(0, 0, hooks);
-        let dead = std::mem::take(&mut self.holders().dead);
+        let dead = std::mem::take(&mut self.holders.lock().dead);
         for owner in dead {
             // Without descriptors, the question only shows whether the deputy is there.
             let is_there = || {
@@ -192,7 +192,7 @@ impl OwnLocks {
 
     /// Looks at the locks in a thread of its own, as long as there are any.
     pub fn watch(self: &Arc<Self>, hooks: Arc<dyn SupervisorHooks>) {
-        let mut holders = self.holders();
+        let mut holders = self.holders.lock();
         if holders.are_watched || holders.all.is_empty() {
             return;
         }
@@ -211,27 +211,23 @@ impl OwnLocks {
 
     /// Stops looking at a process' locks on a file.
     fn forget(&self, holder: &Holder) {
-        self.holders().all.retain(|other| !other.is_like(holder));
+        self.holders.lock().all.retain(|other| !other.is_like(holder));
     }
 
     fn is_still_watched(&self) -> bool {
-        let mut holders = self.holders();
+        let mut holders = self.holders.lock();
         holders.are_watched = !holders.all.is_empty();
         holders.are_watched
     }
 
     fn ended(&self) -> Vec<Holder> {
-        let Holders { all, dead, .. } = &mut *self.holders();
+        let Holders { all, dead, .. } = &mut *self.holders.lock();
         // The deputy of a process that has ended ends too.
         dead.extend(
             all.extract_if(.., |holder| !checkpoint::inspect::tree::lives(holder.pid)).map(|it| it.owner),
         );
         dead.drain(..dead.len().saturating_sub(MOST_DEAD));
         all.iter().filter(|holder| holder.locks_here().is_empty()).cloned().collect()
-    }
-
-    fn holders(&self) -> MutexGuard<'_, Holders> {
-        self.holders.lock()
     }
 }
 
@@ -249,7 +245,7 @@ impl Holders {
 impl Turn<'_> {
     /// Notes a call that home has granted, which `make` lets the kernel here make. `holds`: the deputy has locks on the file.
     pub fn granted(mut self, tid: i32, holder: Holder, holds: bool, make: impl FnOnce()) {
-        let mut holders = self.locks.holders();
+        let mut holders = self.locks.holders.lock();
         let holder = holders.add(holder);
         holders.all.retain(|other| holds || !other.is_like(&holder));
         drop(holders);

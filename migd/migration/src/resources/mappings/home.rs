@@ -83,11 +83,6 @@ impl AtHome {
         self.guard().map_or(0, |guard| guard.state().unheld)
     }
 
-    /// Has rivals wait from here on.
-    fn arm(&self) {
-        self.guard().inspect(|guard| guard.state().is_armed = true);
-    }
-
     /// Fails while the guests are paused: on another host they would run.
     pub fn may_move_on(&self) -> Result<(), MoveError> {
         let Some(Pause { name, .. }) = &self.pause else { return Ok(()) };
@@ -132,7 +127,7 @@ impl AtHome {
         self.guard_mapped(job, file, is_writable).map_err(|error| {
             format!("a file mapped shared, whose other users cannot be seen without fanotify(7): {error}")
         })?;
-        self.arm();
+        self.guard().inspect(|guard| guard.state().is_armed = true);
         Ok(Mapping::Guarded)
     }
 
@@ -186,37 +181,36 @@ impl AtHome {
     /// Pauses the guests for rivals, and then lets them go on or brings them home.
     fn attend_rivals(&mut self, job: &mut Job) {
         let (Some(view), Place::Away(away)) = (&job.view, &job.place) else { return };
-        let files = &mut *self;
-        let leased = files.leases.values().find(|lease| lease.is_wanted());
+        let leased = self.leases.values().find(|lease| lease.is_wanted());
         let leased = leased.map(|lease| name_of(lease.as_fd()));
-        let guard = files.guard();
+        let guard = self.guard();
         let state = guard.as_ref().map(|guard| guard.state());
         let wanted = || state.iter().flat_map(|state| &state.waiting).filter_map(|open| open.fd());
         let inodes: Vec<u64> = wanted().filter_map(|file| view.shown_inode(file)).collect();
         let name = wanted().next().map(name_of).or(leased.clone());
         let (inside, has_writer) = state.map_or((0, false), |state| (state.inside, state.has_writer));
         let tell = |order: Notice| away.host.notify(order);
-        let Some(pause) = &mut files.pause else {
+        let Some(pause) = &mut self.pause else {
             let Some(name) = name else { return };
-            files.pause = Some(Pause { name, since: None, is_asking: true });
-            files.pauses.retain(|begun| begun.elapsed() < RETREAT_AGAIN);
-            files.pauses.push(Instant::now());
+            self.pause = Some(Pause { name, since: None, is_asking: true });
+            self.pauses.retain(|begun| begun.elapsed() < RETREAT_AGAIN);
+            self.pauses.push(Instant::now());
             return tell(Notice::Pause(inodes));
         };
         let stays = has_writer
             || leased.is_some()
-            || files.pauses.len() >= MOST_PAUSES
+            || self.pauses.len() >= MOST_PAUSES
             || inside > 0 && pause.since.is_some_and(|since| since.elapsed() > READER_LIMIT);
         let reason = format!("another process uses its mapped file {}", pause.name.display());
         if !pause.is_asking && !inodes.is_empty() {
             pause.is_asking = true;
             tell(Notice::Pause(inodes));
         } else if !pause.is_asking && inside == 0 && leased.is_none() {
-            files.pause = None;
+            self.pause = None;
             tell(Notice::Resume);
         }
-        if stays && files.retreat.is_none_or(|at| at.elapsed() >= RETREAT_AGAIN) {
-            files.retreat = Some(Instant::now());
+        if stays && self.retreat.is_none_or(|at| at.elapsed() >= RETREAT_AGAIN) {
+            self.retreat = Some(Instant::now());
             job.retreat(reason);
         }
     }

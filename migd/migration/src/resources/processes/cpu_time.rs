@@ -4,10 +4,9 @@ use crate::stay::Stay;
 use checkpoint::image::ProcessImage;
 use checkpoint::inspect::tree;
 use checkpoint::tracee::{Tracee, cpu_usage};
-use linux::fd::pidfd_open;
+use linux::fd::{events_now, pidfd_open};
 use machine::cpu_limit::Elsewhere;
 use machine::process;
-use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use std::os::fd::{AsFd, OwnedFd};
 use wire::session::ToHome;
 
@@ -33,10 +32,7 @@ impl CpuTime {
 
     /// Signals the guests that have reached their `ulimit -t`.
     pub fn enforce_limits(&mut self) {
-        let lives = |pidfd: &OwnedFd| {
-            poll(&mut [PollFd::new(pidfd.as_fd(), PollFlags::POLLIN)], PollTimeout::ZERO) == Ok(0)
-        };
-        self.came.retain(|(_, pidfd, _)| lives(pidfd));
+        self.came.retain(|(_, pidfd, _)| events_now(pidfd.as_fd(), libc::POLLIN as u16) == Ok(0));
         self.came.iter_mut().for_each(|(pid, _, elsewhere)| elsewhere.enforce_limit(*pid));
     }
 

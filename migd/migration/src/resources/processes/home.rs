@@ -2,9 +2,8 @@
 
 use super::messages::{DeputyCall, IdentityQuestion, Question};
 use super::new_pids::NewPids;
-use crate::job::Place;
 use crate::job::deputies::leaders::fork_order;
-use crate::job::{self, HomeArgs, Job, record};
+use crate::job::{HomeArgs, Job, Place, record};
 use crate::resources::interface::{Answered, Asked, HomeSide};
 use anyhow::Result;
 use checkpoint::inspect::tree;
@@ -116,7 +115,7 @@ impl AtHome {
     /// parent. When a parent has ended, the kernel has given the deputy another one, and the host does the
     /// same with the guest.
     fn attend_surroundings(&mut self, job: &Job) {
-        let job::Place::Away(away) = &job.place else { return };
+        let Place::Away(away) = &job.place else { return };
         let names = process::utsname();
         if self.names.as_ref() != Some(&names) {
             let (host, domain) = names.clone();
@@ -165,7 +164,7 @@ fn call_deputy(job: &mut Job, owner: i32, call: DeputyCall) -> Result<Reply, Err
 
 /// Whether a group has a process that is not of the job.
 pub fn has_strangers(job: &Job, group: i32) -> bool {
-    let job::Place::Away(away) = &job.place else { return true };
+    let Place::Away(away) = &job.place else { return true };
     let is_stranger =
         |&pid: &i32| process_group(pid) == Some(group) && !away.family.contains(&pid) && tree::lives(pid);
     linux::proc::pids().iter().any(is_stranger)
@@ -174,7 +173,7 @@ pub fn has_strangers(job: &Job, group: i32) -> bool {
 /// Makes deputies for processes that were forked on the host, parents first, and tells the host which of them have one.
 pub fn forked(job: &mut Job, all: &[(ProcessIds, Owner)]) {
     let announced: Vec<ProcessIds> = all.iter().map(|(ids, _)| *ids).collect();
-    let job::Place::Away(away) = &mut job.place else { return };
+    let Place::Away(away) = &mut job.place else { return };
     if let Err(error) = record::name(&job.args.record, away.pids(), announced.iter().map(|ids| ids.pid)) {
         tracing::warn!(%error, "new deputies would be left if this shepherd were killed");
     }
@@ -192,12 +191,8 @@ pub fn forked(job: &mut Job, all: &[(ProcessIds, Owner)]) {
         }
     }
     // In its parent's group, a deputy would be in the foreground with a shell that has put it into the background.
-    announced
-        .iter()
-        .map(|ids| ids.pgid)
-        .collect::<BTreeSet<i32>>()
-        .into_iter()
-        .for_each(|group| away.found_group(group));
+    let groups: BTreeSet<i32> = announced.iter().map(|ids| ids.pgid).collect();
+    groups.into_iter().for_each(|group| away.found_group(group));
     let have =
         announced.iter().map(|ids| ids.pid).filter(|&pid| away.member(pid).is_some() || away.has_zombie(pid));
     let pids = have.collect();

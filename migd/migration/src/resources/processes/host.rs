@@ -4,15 +4,13 @@ use super::messages::{DeputyCall, IdentityQuestion, Question};
 use super::setting_call::{self, SettingCall};
 use super::settings;
 use crate::resources::interface::HostSide;
-use crate::syscalls::caller::has_thread;
-use crate::syscalls::deputy_calls::{self, answer_of, group_of, inside, retreat};
+use crate::syscalls::caller::{array_at, bytes_at, has_thread, inner_id};
+use crate::syscalls::deputy_calls::{answer_of, group_of, inside, retreat};
 use crate::syscalls::hooks::SupervisorHooks;
 use crate::syscalls::policy::{self, Rule, What, When};
 use crate::syscalls::{Handler, Outcome, Supervision, Verdict, confined, errno_of, program, vfork};
 use checkpoint::inspect::tree;
 use linux::proc::process_of;
-use linux::proc::status::Status;
-use linux::process_vm as memory;
 use linux::ptrace::SIGINFO_LEN;
 use linux::seccomp::{Answer, Call};
 use nix::errno::Errno;
@@ -45,7 +43,7 @@ impl Handler for OnHost {
             What::Fork => Verdict::Now(fork(calls, call.args[0], call.nr, rule)),
             What::Own(arg) => {
                 let wanted = call.args.get(usize::from(arg)).copied().unwrap_or(0) as i32;
-                match wanted == 0 || wanted == deputy_calls::inside(call.tid) {
+                match wanted == 0 || wanted == inside(call.tid) {
                     true => regroup_self(hooks, call, rule)?,
                     // setpgid(2) may also name a child, as shells with job control do.
                     false if call.nr == libc::SYS_setpgid && is_forked_here(calls, wanted) => {
@@ -63,7 +61,7 @@ impl Handler for OnHost {
             What::OwnSelf => regroup_self(hooks, call, rule)?,
             What::Relative => {
                 let is_here = match call.args[0] as i32 {
-                    0 => hooks.is_local(call.tid) && is_all_here(calls, deputy_calls::group_of(call.tid)),
+                    0 => hooks.is_local(call.tid) && is_all_here(calls, group_of(call.tid)),
                     group @ ..=-2 => is_all_here(calls, group.wrapping_neg()),
                     pid => hooks.is_relative(pid),
                 };
@@ -107,7 +105,7 @@ fn is_setting_native(hooks: &dyn SupervisorHooks, call: &Call) -> bool {
 
 /// Decides about a change of group or session that a process makes to itself. `None`: it leads a group only here, and could not leave it.
 fn regroup_self(hooks: &dyn SupervisorHooks, call: &Call, rule: &Rule) -> Option<Verdict> {
-    let own = Status::read(process_of(call.tid)).ok()?.inner_id().filter(|&own| !hooks.is_stand_in(own))?;
+    let own = inner_id(process_of(call.tid)).filter(|&own| !hooks.is_stand_in(own))?;
     Some(if hooks.is_local(call.tid) { regroup_here(hooks, own) } else { Verdict::Ask(rule.what) })
 }
 
@@ -119,7 +117,7 @@ fn regroup_here(hooks: &dyn SupervisorHooks, pid: i32) -> Verdict {
 
 /// The question by which the caller's deputy makes a call.
 fn for_deputy(call: &Call, wanted: DeputyCall) -> Parcel {
-    Question::Deputy(deputy_calls::inside(call.tid), wanted).into()
+    Question::Deputy(inside(call.tid), wanted).into()
 }
 
 /// The question by which it makes the very same call.
@@ -170,8 +168,7 @@ fn execute(calls: &Supervision, call: &Call) -> Outcome {
 
 /// Decides about clone3(2), whose flags are in memory.
 fn clone3(calls: &Supervision, call: &Call, rule: &Rule) -> Outcome {
-    let mut flags = [0; 8];
-    match memory::read(call.tid, call.args[0], &mut flags).map(|()| u64::from_le_bytes(flags)) {
+    match array_at(call, call.args[0]).map(u64::from_le_bytes) {
         Ok(flags) if flags & libc::CLONE_THREAD as u64 == 0 => fork(calls, flags, call.nr, rule),
         // If the flags cannot be read, the kernel gives the error.
         _ => Outcome::NATIVE,
@@ -220,25 +217,16 @@ fn signal_outside(calls: &Supervision, call: &Call) -> Outcome {
     }
     // A process that does not exist needs no deputy.
     match calls.hooks.ask(Question::Identity(IdentityQuestion::ProcessGroup(target))) {
-        Ok(reply) if errno_of(reply.result) == Errno::ESRCH => {
-            return Outcome::Answer(Answer::Error(Errno::ESRCH));
-        }
+        Ok(reply) if errno_of(reply.result) == Errno::ESRCH => return Outcome::error(Errno::ESRCH),
         Ok(_) => {}
         Err(_) => return Outcome::Again,
     }
     match call.nr {
         libc::SYS_kill | libc::SYS_tgkill => calls.run(call, plain(call), answer_of),
-        libc::SYS_rt_sigqueueinfo => {
-            let mut info = vec![0; SIGINFO_LEN];
-            match memory::read(call.tid, call.args[2], &mut info) {
-                Ok(()) => calls.run(
-                    call,
-                    for_deputy(call, DeputyCall::Queue(target, call.args[1] as i32, info)),
-                    answer_of,
-                ),
-                Err(_) => Outcome::Answer(Answer::Error(Errno::EFAULT)),
-            }
-        }
+        libc::SYS_rt_sigqueueinfo => match bytes_at(call, call.args[2], SIGINFO_LEN) {
+            Ok(info) => calls.run(call, for_deputy(call, DeputyCall::Queue(target, signal, info)), answer_of),
+            Err(_) => Outcome::error(Errno::EFAULT),
+        },
         _ => retreat(call),
     }
 }
@@ -278,14 +266,11 @@ fn setting_outside(calls: &Supervision, call: &Call) -> Outcome {
     }
     // Home's kernel knows best which error a wrong address or length is.
     let Some(wanted) = SettingCall::of(call) else { return retreat(call) };
-    calls.run_for_reply(
-        call,
-        for_deputy(call, DeputyCall::Setting(wanted.clone())),
-        &|reply| match answer_of(reply.result)? {
-            Answer::Value(_) if wanted.fill(call.tid, reply).is_err() => Some(Answer::Error(Errno::EFAULT)),
-            answer => Some(answer),
-        },
-    )
+    let question = for_deputy(call, DeputyCall::Setting(wanted.clone()));
+    calls.run_for_reply(call, question, &|reply| match answer_of(reply.result)? {
+        Answer::Value(_) if wanted.fill(call.tid, reply).is_err() => Some(Answer::Error(Errno::EFAULT)),
+        answer => Some(answer),
+    })
 }
 
 /// Decides about setpgid(2) or setsid(2) of a process for itself, if it has come from home. Its deputy makes the call

@@ -1,7 +1,7 @@
 //! Limits and priorities that a process sets for itself or for a relative. A guest has them here from then on, and brings them home
 //! (`home/moves/back/refill.rs`).
 
-use crate::syscalls::caller;
+use crate::syscalls::caller::{self, array_at, inner_id};
 use crate::syscalls::hooks::SupervisorHooks;
 use linux::proc::process_of;
 use linux::proc::status::{Stat, Status};
@@ -44,23 +44,21 @@ pub fn may_be_native(call: &Call, hooks: &dyn SupervisorHooks) -> bool {
     let policy = match call.nr {
         libc::SYS_sched_setscheduler => Some(call.args[1] as i32 & !libc::SCHED_RESET_ON_FORK),
         libc::SYS_sched_setattr => attributes(call).map(|(policy, _)| policy),
-        libc::SYS_setrlimit => return !needs_home(call.tid, call.args[0], call.args[1], hooks),
-        libc::SYS_prlimit64 => return !needs_home(call.tid, call.args[1], call.args[2], hooks),
+        libc::SYS_setrlimit => return !needs_home(call, call.args[0], call.args[1], hooks),
+        libc::SYS_prlimit64 => return !needs_home(call, call.args[1], call.args[2], hooks),
         _ => return true,
     };
     matches!(policy, Some(libc::SCHED_OTHER | libc::SCHED_BATCH | libc::SCHED_IDLE))
 }
 
 /// Whether a new limit would have another effect here.
-fn needs_home(tid: i32, resource: u64, at: u64, hooks: &dyn SupervisorHooks) -> bool {
-    let mut soft = [0; 8];
-    memory::read(tid, at, &mut soft).is_ok()
-        && match resource as u32 {
-            // The kernel here would hold home's pipes and terminals to that too.
-            libc::RLIMIT_FSIZE => soft == [0; 8],
-            libc::RLIMIT_CORE => hooks.differences().cores && are_allowed_by(u64::from_le_bytes(soft)),
-            _ => false,
-        }
+fn needs_home(call: &Call, resource: u64, at: u64, hooks: &dyn SupervisorHooks) -> bool {
+    match (resource as u32, array_at(call, at).map(u64::from_le_bytes)) {
+        // The kernel here would hold home's pipes and terminals to that too.
+        (libc::RLIMIT_FSIZE, Ok(0)) => true,
+        (libc::RLIMIT_CORE, Ok(soft)) => hooks.differences().cores && are_allowed_by(soft),
+        _ => false,
+    }
 }
 
 /// The policy and the nice value of a sched_setattr(2). `None`: the call asks for more, such as clamps of utilisation.
@@ -74,9 +72,9 @@ fn attributes(call: &Call) -> Option<(i32, i32)> {
 
 /// Whether a call sets something of the calling thread or its process.
 pub fn is_own(call: &Call) -> bool {
-    let own = |task| Status::read(task).ok().and_then(|status| status.inner_id());
-    target_of(call)
-        .is_some_and(|who| who == 0 || own(call.tid) == Some(who) || own(process_of(call.tid)) == Some(who))
+    target_of(call).is_some_and(|who| {
+        who == 0 || inner_id(call.tid) == Some(who) || inner_id(process_of(call.tid)) == Some(who)
+    })
 }
 
 /// Whether a call sets something of another thread of the caller's process, as pthread_create(3) may, and is judged as at home.
@@ -101,11 +99,8 @@ pub fn is_allowed_alike(call: &Call) -> bool {
     }
     let lowers_limit = |resource: u64, at: u64| {
         // `struct rlimit`: soft, hard.
-        let mut wanted = [0; 16];
-        memory::read(call.tid, at, &mut wanted).is_ok()
-            && rlimit::get(pid, resource as u32).is_ok_and(|(_, hard)| {
-                u64::from_le_bytes(wanted[8..].try_into().expect("eight bytes")) <= hard
-            })
+        let wanted = array_at(call, at).map(|both| (u128::from_le_bytes(both) >> 64) as u64);
+        wanted.is_ok_and(|wanted| rlimit::get(pid, resource as u32).is_ok_and(|(_, hard)| wanted <= hard))
     };
     let is_nicer = |wanted: i32| {
         const NICE: usize = 19;
@@ -126,7 +121,7 @@ pub fn is_allowed_alike(call: &Call) -> bool {
 /// Whether a process that was forked here asks for a signal at the end of a parent that is here too, as the child of
 /// timeout(1) does. Other processes have that setting in their deputies.
 pub fn follows_parent_here(call: &Call, hooks: &dyn SupervisorHooks) -> bool {
-    let parent = || Status::read(process::parent(call.tid)?).ok()?.inner_id();
+    let parent = || inner_id(process::parent(call.tid)?);
     call.args[0] as i32 == libc::PR_SET_PDEATHSIG
         && call.args[1] != 0
         && hooks.is_local(call.tid)
@@ -141,8 +136,7 @@ pub fn reads_clock(call: &Call) -> bool {
         _ => [call.args[0], call.args[1]],
     };
     // `struct timex` begins with what is to be set.
-    let mut modes = [0; 4];
-    clock as i32 == libc::CLOCK_REALTIME && memory::read(call.tid, at, &mut modes).is_ok() && modes == [0; 4]
+    clock as i32 == libc::CLOCK_REALTIME && array_at(call, at) == Ok([0; 4])
 }
 
 /// Whether a call that sets ids would change any. posix_spawn(3) sets the ids that a process has, for example.

@@ -210,9 +210,8 @@ impl OnHost {
     /// Mounts the files of [`super::start_times`] for a process of the sandbox. `false`: only home knows the time.
     fn provide_start_time(&self, stay: &Stay, pid: i32) -> io::Result<bool> {
         let stat = |folder: &str| {
-            Ok::<_, io::Error>(Stat::parse(&String::from_utf8_lossy(&fs::read(format!(
-                "{folder}/proc/{pid}/stat"
-            ))?)))
+            fs::read(format!("{folder}/proc/{pid}/stat"))
+                .map(|text| Stat::parse(&String::from_utf8_lossy(&text)))
         };
         let device = |path: &str| file_identity::of(Path::new(path)).map(|found| found.dev);
         let mounted = || {

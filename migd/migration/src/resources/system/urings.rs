@@ -2,11 +2,12 @@
 //! have the rings of an event loop ([`linux::uring`]), and goes home before the kernel takes any other request.
 
 use super::messages::Question;
+use crate::syscalls::caller::array_at;
 use crate::syscalls::{Outcome, Supervision, descriptors};
 use checkpoint::inspect::limits::bounds_address_space;
 use linux::fd::pidfd_getfd;
 use linux::process_vm as memory;
-use linux::seccomp::{self, Answer, Call};
+use linux::seccomp::{self, Call};
 use linux::uring::{ENTRIES, Layout, PARAMETERS, Uring, WITHOUT_ARRAY, polled};
 use nix::errno::Errno;
 use std::os::fd::{AsFd, BorrowedFd};
@@ -20,10 +21,9 @@ pub fn decide(shared: &Supervision, call: &Call, name: &str, guest: BorrowedFd<'
                 Outcome::native_if(hooks.ask(Question::MakesUring(layout)), 1, name)
             }
             Ok(layout) if wants_polled(call) => match hooks.ask(Question::MakesUring(layout)) {
-                Ok(reply) if reply.result == 1 => match give_stand_in(shared, call) {
-                    Ok(()) => Outcome::Answered,
-                    Err(errno) => Outcome::Answer(Answer::Error(errno)),
-                },
+                Ok(reply) if reply.result == 1 => {
+                    give_stand_in(shared, call).map_or_else(Outcome::error, |()| Outcome::Answered)
+                }
                 Ok(_) => Outcome::Retreat(name.into()),
                 Err(_) => Outcome::Again,
             },
@@ -42,10 +42,8 @@ pub fn decide(shared: &Supervision, call: &Call, name: &str, guest: BorrowedFd<'
 }
 
 fn wants_polled(setup: &Call) -> bool {
-    let mut wanted = [0; PARAMETERS];
     setup.args[0] as u32 == polled::ENTRIES
-        && memory::read(setup.tid, setup.args[1], &mut wanted).is_ok()
-        && wanted[..] == polled::wanted()
+        && array_at::<PARAMETERS>(setup, setup.args[1]).is_ok_and(|wanted| wanted[..] == polled::wanted())
         && !bounds_address_space(setup.tid)
 }
 
@@ -63,10 +61,9 @@ fn give_stand_in(shared: &Supervision, setup: &Call) -> Result<(), Errno> {
 fn can_come_home(setup: &Call) -> bool {
     /// `struct io_uring_params`: sq_entries, cq_entries, flags.
     const FLAGS_AT: u64 = 8;
-    let mut flags = [0; 4];
+    let flags = || array_at(setup, setup.args[1].wrapping_add(FLAGS_AT)).map(u32::from_ne_bytes);
     setup.args[0] as u32 == ENTRIES
-        && memory::read(setup.tid, setup.args[1].wrapping_add(FLAGS_AT), &mut flags).is_ok()
-        && u32::from_ne_bytes(flags) & !WITHOUT_ARRAY == 0
+        && flags().is_ok_and(|flags| flags & !WITHOUT_ARRAY == 0)
         // A ring gets back its address by way of all the address space.
         && !bounds_address_space(setup.tid)
 }

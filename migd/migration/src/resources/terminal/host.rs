@@ -2,7 +2,7 @@
 
 use super::messages::{DESPITE_BACKGROUND, Question};
 use crate::resources::interface::HostSide;
-use crate::syscalls::caller::table_of;
+use crate::syscalls::caller::{array_at, table_of};
 use crate::syscalls::deputy_calls::{answer_of, inside};
 use crate::syscalls::descriptors::{Open, concerns_home, is_stream, look_at};
 use crate::syscalls::hooks::SupervisorHooks;
@@ -10,14 +10,15 @@ use crate::syscalls::policy::{Rule, What};
 use crate::syscalls::{Handler, Outcome, Supervision, Verdict, errno_of};
 use homefs::IS_TERMINAL;
 use linux::fd::pidfd_getfd;
+use linux::proc::status::Status;
 use linux::process_vm as memory;
 use linux::seccomp::{Answer, Call};
 use linux::statx::statx_fd;
 use linux::terminal_ioctl::{Argument, argument, needs_foreground};
+use machine::process::info_of;
 use nix::errno::Errno;
 use nix::unistd::{Whence, lseek};
 use parking_lot::Mutex;
-use std::fs;
 use std::os::fd::{AsFd, BorrowedFd};
 use wire::session::{IN_BACKGROUND, Reply};
 
@@ -47,8 +48,7 @@ impl Handler for OnHost {
     }
 
     fn decide(&self, calls: &Supervision, call: &Call, _: What) -> Outcome {
-        let waits = || linux::seccomp::is_waiting(calls.listener.as_fd(), call.id);
-        calls.on_descriptor(call, |_, guest| request(self, calls, call, guest, waits))
+        calls.on_descriptor(call, |_, guest| request(self, calls, call, guest))
     }
 }
 
@@ -85,15 +85,8 @@ impl OnHost {
 /// Type of terminal requests (bits 8 to 15).
 const TERMINAL: u32 = 0x5400;
 
-/// Decides what becomes of the request. `waits` tells whether the call still waits: only then can memory be
-/// trusted that was read before.
-pub fn request(
-    streams: &OnHost,
-    shared: &Supervision,
-    call: &Call,
-    guest: BorrowedFd<'_>,
-    waits: impl Fn() -> bool,
-) -> Outcome {
+/// Decides what becomes of the request.
+pub fn request(streams: &OnHost, shared: &Supervision, call: &Call, guest: BorrowedFd<'_>) -> Outcome {
     let request = call.args[1] as u32;
     let Open { handle, is_stream } = match look_at(guest, call.args[0]) {
         Ok(open) => open,
@@ -111,7 +104,7 @@ pub fn request(
             set_foreground(shared, call, handle, libc::TIOCSPGRP | despite)
         }
         (true, true) => match argument(request) {
-            Some(argument) => ask(streams, call, handle, argument, &*shared.hooks, waits),
+            Some(argument) => ask(streams, shared, call, handle, argument),
             None => Outcome::Retreat(format!("the terminal request {request:#x}")),
         },
         (false, _) => Outcome::Retreat(format!("the file request {request:#x}")),
@@ -124,9 +117,7 @@ pub fn request(
 fn answer_for_plain_file(call: &Call, closes_quietly: bool) -> Option<Answer> {
     let descriptor = call.args[0] as i32;
     let reads_only = || {
-        let text = fs::read_to_string(format!("/proc/{}/fdinfo/{descriptor}", call.tid)).ok()?;
-        let flags = text.lines().find_map(|line| line.strip_prefix("flags:"))?;
-        let flags = i32::from_str_radix(flags.trim(), 8).ok()?;
+        let flags = info_of(call.tid, descriptor)?.flags as i32;
         Some(flags & (libc::O_ACCMODE | libc::O_PATH) == libc::O_RDONLY)
     };
     let file = || pidfd_getfd(table_of(call.tid).ok()?.as_fd(), descriptor).ok();
@@ -147,43 +138,37 @@ fn answer_for_plain_file(call: &Call, closes_quietly: bool) -> Option<Answer> {
     Some(if is_none { Answer::Error(Errno::ENOTTY) } else { Answer::Continue })
 }
 
-fn ask(
-    streams: &OnHost,
-    call: &Call,
-    handle: u64,
-    argument: Argument,
-    hooks: &dyn SupervisorHooks,
-    waits: impl Fn() -> bool,
-) -> Outcome {
+fn ask(streams: &OnHost, calls: &Supervision, call: &Call, handle: u64, argument: Argument) -> Outcome {
     let mut request = u64::from(call.args[1] as u32);
     let address = call.args[2];
     let mut bytes = Vec::new();
     if let Argument::In(len) = argument {
         bytes = vec![0; len];
         let read = memory::read(call.tid, address, &mut bytes);
-        if !waits() {
+        // Only the memory of a call that still waits can be trusted.
+        if !linux::seccomp::is_waiting(calls.listener.as_fd(), call.id) {
             return Outcome::Nothing;
         }
         if read.is_err() {
-            return Outcome::Answer(Answer::Error(Errno::EFAULT));
+            return Outcome::error(Errno::EFAULT);
         }
     }
     if needs_foreground(request as u32) && unmoved_by_ttou(call.tid) {
         request |= DESPITE_BACKGROUND;
     }
-    let Ok(reply) = streams.ask_home(hooks, call, handle, request, &bytes) else {
+    let Ok(reply) = streams.ask_home(&*calls.hooks, call, handle, request, &bytes) else {
         return Outcome::Again;
     };
     if reply.result == IN_BACKGROUND {
         return Outcome::Again;
     }
     if reply.result < 0 {
-        return Outcome::Answer(Answer::Error(errno_of(reply.result)));
+        return Outcome::error(errno_of(reply.result));
     }
     if let Argument::Out(len) = argument {
         // Home is trusted only so far: no more is written than the program expects.
         if reply.bytes.len() != len {
-            return Outcome::Answer(Answer::Error(Errno::EIO));
+            return Outcome::error(Errno::EIO);
         }
         return Outcome::Filled { address, bytes: reply.bytes, value: reply.result };
     }
@@ -192,33 +177,23 @@ fn ask(
 
 /// Whether the thread has SIGTTOU blocked or ignored (`tty_check_change`).
 fn unmoved_by_ttou(tid: i32) -> bool {
-    let Ok(status) = fs::read_to_string(format!("/proc/{tid}/status")) else { return false };
-    let mask = |key: &str| {
-        let value = status.lines().find_map(|line| line.strip_prefix(key))?;
-        u64::from_str_radix(value.trim(), 16).ok()
-    };
-    let set = mask("SigBlk:").unwrap_or(0) | mask("SigIgn:").unwrap_or(0);
+    let Ok(status) = Status::read(tid) else { return false };
+    let set = status.mask("SigBlk").unwrap_or(0) | status.mask("SigIgn").unwrap_or(0);
     set >> (libc::SIGTTOU - 1) & 1 == 1
 }
 
 /// Decides about tcsetpgrp(3) on home's open file `handle`.
 pub fn set_foreground(calls: &Supervision, call: &Call, handle: u64, request: u64) -> Outcome {
-    let mut group = [0; 4];
-    if memory::read(call.tid, call.args[2], &mut group).is_err() {
-        return Outcome::Answer(Answer::Error(Errno::EFAULT));
-    }
-    let (group, caller) = (i32::from_le_bytes(group), calls.hooks.place_at_home(call.tid));
-    calls.run(
-        call,
-        Question::Foreground { owner: inside(call.tid), handle, group, request, caller }.into(),
-        |result| {
-            match errno_of(result) {
-                // The group was made here, and its deputies are still to come.
-                Errno::ESRCH | Errno::EPERM if calls.hooks.has_group(group) => None,
-                // The group's processes have ended, and none of them can use the terminal.
-                Errno::ESRCH | Errno::EPERM if calls.hooks.is_relative(group) => Some(Answer::Value(0)),
-                _ => answer_of(result),
-            }
-        },
-    )
+    let Ok(group) = array_at(call, call.args[2]).map(i32::from_le_bytes) else {
+        return Outcome::error(Errno::EFAULT);
+    };
+    let caller = calls.hooks.place_at_home(call.tid);
+    let question = Question::Foreground { owner: inside(call.tid), handle, group, request, caller };
+    calls.run(call, question.into(), |result| match errno_of(result) {
+        // The group was made here, and its deputies are still to come.
+        Errno::ESRCH | Errno::EPERM if calls.hooks.has_group(group) => None,
+        // The group's processes have ended, and none of them can use the terminal.
+        Errno::ESRCH | Errno::EPERM if calls.hooks.is_relative(group) => Some(Answer::Value(0)),
+        _ => answer_of(result),
+    })
 }

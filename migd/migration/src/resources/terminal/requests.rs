@@ -23,26 +23,15 @@ pub type Caller = (i32, Option<(i32, i32)>);
 
 /// Makes the request on `file` for a guest.
 pub fn answer(file: BorrowedFd<'_>, caller: Caller, request: u64, value: u64, bytes: &[u8]) -> Reply {
-    match make(file, caller, request, value, bytes) {
-        Ok((result, bytes)) => Reply { result, bytes },
-        Err(errno) => Reply::refused(errno),
-    }
-}
-
-fn make(
-    file: BorrowedFd<'_>,
-    caller: Caller,
-    request: u64,
-    value: u64,
-    bytes: &[u8],
-) -> Result<(i64, Vec<u8>), Errno> {
+    let told = |number: i32| Reply { result: 0, bytes: number.to_le_bytes().to_vec() };
     match (request as u32, Place::on(file, caller)) {
-        (TIOCGPGRP, Some(place)) => Ok((0, place.foreground.max(0).to_le_bytes().to_vec())),
-        (TIOCGSID, Some(place)) => Ok((0, place.session.to_le_bytes().to_vec())),
+        (TIOCGPGRP, Some(place)) => told(place.foreground.max(0)),
+        (TIOCGSID, Some(place)) => told(place.session),
         (number, Some(place)) if terminal_ioctl::needs_foreground(number) && !place.may_change(request) => {
-            Ok((IN_BACKGROUND, Vec::new()))
+            Reply::number(IN_BACKGROUND)
         }
-        (number, _) => terminal_ioctl::call(file, number, value, bytes),
+        (number, _) => terminal_ioctl::call(file, number, value, bytes)
+            .map_or_else(Reply::refused, |(result, bytes)| Reply { result, bytes }),
     }
 }
 

@@ -39,9 +39,7 @@ impl KnownAppearance {
 }
 
 fn inode_of_program(pid: i32) -> Option<u64> {
-    linux::file_identity::of(format!("/proc/{}/exe", proc::live_tid(pid)).as_ref())
-        .ok()
-        .map(|found| found.ino)
+    Some(linux::file_identity::of(format!("/proc/{}/exe", proc::live_tid(pid)).as_ref()).ok()?.ino)
 }
 
 impl Guests {

@@ -16,9 +16,9 @@ use appearances::KnownAppearance;
 use checkpoint::dump::tree::FrozenTree;
 use checkpoint::live;
 use checkpoint::tracee::{Pause, Tracee, TraceeError};
+use linux::fd::events_now;
 use linux::userfaultfd::Tracking;
 use local_children::LocalChild;
-use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use std::collections::HashMap;
 use std::os::fd::{AsFd, OwnedFd};
 use std::sync::Arc;
@@ -91,24 +91,21 @@ pub struct Guests {
 impl Guests {
     /// No guests so far.
     pub fn new(stay: Arc<Stay>) -> Guests {
-        let (welcome, sandbox, known, local_children, new_deputies, appearances, telling) =
-            Default::default();
-        let (relations, supervisors, has_confined, pause, is_checkpointing, stops_asked) = Default::default();
         Guests {
             stay,
-            welcome,
-            sandbox,
-            known,
-            local_children,
-            new_deputies,
-            appearances,
-            telling,
-            relations,
-            supervisors,
-            has_confined,
-            pause,
-            is_checkpointing,
-            stops_asked,
+            welcome: None,
+            sandbox: None,
+            known: Vec::new(),
+            local_children: HashMap::new(),
+            new_deputies: Vec::new(),
+            appearances: HashMap::new(),
+            telling: None,
+            relations: HashMap::new(),
+            supervisors: Vec::new(),
+            has_confined: false,
+            pause: Pause::default(),
+            is_checkpointing: false,
+            stops_asked: 0,
         }
     }
 
@@ -185,10 +182,8 @@ impl Guests {
 
     pub fn ended_children(&self) -> Vec<(i32, i32)> {
         let children = self.known.iter().filter(|guest| !guest.top);
-        let ended = children.filter(|guest| {
-            let mut asked = [PollFd::new(guest.pidfd.as_fd(), PollFlags::POLLIN)];
-            poll(&mut asked, PollTimeout::ZERO).is_ok_and(|ready| ready > 0)
-        });
+        let ended =
+            children.filter(|guest| events_now(guest.pidfd.as_fd(), libc::POLLIN as u16).unwrap_or(0) != 0);
         ended.map(|guest| (guest.pid, guest.inside)).collect()
     }
 

@@ -4,10 +4,10 @@
 //! between the signal to its child and its own, or the program that its handler starts would get the signal.
 
 use super::Guests;
+use crate::syscalls::caller::inner_id;
 use checkpoint::deputy::{self, SigInfo, signal_number};
 use checkpoint::tracee::{Tracee, TraceeError};
 use linux::fd::pidfd_send_signal;
-use linux::proc::status::Status;
 use machine::process;
 use std::collections::BTreeSet;
 use std::os::fd::AsFd;
@@ -145,7 +145,6 @@ impl Guests {
 
     /// Whether a process of this node is to get the signal.
     fn is_meant(&self, pid: i32, group: i32, spared: &[i32]) -> bool {
-        let inside = || Status::read(pid).ok()?.inner_id();
-        self.relation_of(pid).0 == group && inside().is_some_and(|inside| !spared.contains(&inside))
+        self.relation_of(pid).0 == group && inner_id(pid).is_some_and(|inside| !spared.contains(&inside))
     }
 }

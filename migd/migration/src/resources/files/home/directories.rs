@@ -36,16 +36,12 @@ pub fn enter_directory(job: &Job, tracee: &mut Tracee, image: &mut ProcessImage)
 /// Whether the working directory of a process is this very directory, by the same mount.
 fn is_in(pid: i32, directory: &OwnedFd) -> bool {
     let own = File::options().read(true).custom_flags(libc::O_PATH).open(format!("/proc/{pid}/cwd"));
-    let found = |file: &dyn AsFd| statx_fd(file.as_fd(), libc::AT_STATX_DONT_SYNC).ok();
-    let same = |own: File| {
-        // A file server may give two directories one number.
-        (file_handle::of(own.as_fd()).ok() == file_handle::of(directory.as_fd()).ok()).then_some(())?;
-        let (own, other) = (found(&own)?, found(directory)?);
-        let is_same = |a: &libc::statx, b: &libc::statx| {
-            let identity = |st: &libc::statx| (st.stx_mnt_id, st.stx_dev_major, st.stx_dev_minor, st.stx_ino);
-            identity(a) == identity(b)
-        };
-        Some(is_same(&own, &other))
+    let Ok(own) = own else { return false };
+    let identity = |file: &dyn AsFd| {
+        let found = statx_fd(file.as_fd(), libc::AT_STATX_DONT_SYNC).ok()?;
+        Some((found.stx_mnt_id, found.stx_dev_major, found.stx_dev_minor, found.stx_ino))
     };
-    own.ok().and_then(same).unwrap_or(false)
+    // A file server may give two directories one number.
+    file_handle::of(own.as_fd()).ok() == file_handle::of(directory.as_fd()).ok()
+        && identity(&own).is_some_and(|own| Some(own) == identity(directory))
 }

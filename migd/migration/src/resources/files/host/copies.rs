@@ -9,7 +9,7 @@ use crate::syscalls::descriptors::{self, Open, concerns_home, handle_of, look_at
 use crate::syscalls::hooks::SupervisorHooks;
 use linux::fd::pidfd_getfd;
 use linux::proc;
-use linux::seccomp::{Answer, Call};
+use linux::seccomp::Call;
 use nix::errno::Errno;
 use std::os::fd::{AsFd, BorrowedFd};
 
@@ -107,19 +107,19 @@ pub fn copy(call: &Call, name: &str, guest: BorrowedFd<'_>, hooks: &dyn Supervis
         Some(Ok(stream)) => stream.handle,
         Some(Err(outcome)) => return outcome,
         None if !has_made_up_source(call, guest, hooks) => return Outcome::NATIVE,
-        None if call.nr == libc::SYS_copy_file_range => return Outcome::Answer(Answer::Error(Errno::EXDEV)),
+        None if call.nr == libc::SYS_copy_file_range => return Outcome::error(Errno::EXDEV),
         None => return Outcome::Retreat(format!("{name} from a file of home's kernel")),
     };
     let is_pipe = || {
         let size = hooks.ask(Question::PipeSize { handle, wanted: None, person: person_of(call.tid) });
         size.is_ok_and(|size| size.result > 0)
     };
-    Outcome::Answer(Answer::Error(match call.nr {
+    Outcome::error(match call.nr {
         libc::SYS_copy_file_range => Errno::EINVAL,
         _ if !is_pipe() => return Outcome::Retreat(format!("{name} from a terminal or socket at home")),
         _ if call.args[2] != 0 => Errno::ESPIPE,
         _ => Errno::EINVAL,
-    }))
+    })
 }
 
 /// Decides about the commands of fcntl(2) that are no locks.

@@ -30,12 +30,11 @@ static LAST: Mutex<Option<Described>> = Mutex::new(None);
 /// That kernel would say that home's file system is FUSE, and programs treat that as one whose files others change unseen:
 /// `tail -F` gives such a file up.
 pub fn describe(call: &Call, hooks: &dyn SupervisorHooks) -> Outcome {
-    let native = Outcome::NATIVE;
-    let Some(place) = place_of(call) else { return native };
+    let Some(place) = place_of(call) else { return Outcome::NATIVE };
     let (messages, asked) = (hooks.view().map(|view| view.messages()), Instant::now());
     let Ok(reply) = hooks.ask(Question::FileSystem(place)) else { return Outcome::Again };
     if reply.result < 0 {
-        return native;
+        return Outcome::NATIVE;
     }
     if let (1, Some(before), Some(file_system)) = (reply.result, messages, file_system_of(call)) {
         // The reply is a message too.
@@ -50,11 +49,8 @@ pub fn describe_again(call: &Call, hooks: &dyn SupervisorHooks) -> Option<Outcom
     let (file_system, last) = (file_system_of(call)?, LAST.lock());
     let last =
         last.as_ref().filter(|last| last.file_system == file_system && last.asked.elapsed() < LASTS)?;
-    (hooks.view()?.messages() == last.messages).then(|| Outcome::Filled {
-        address: call.args[1],
-        bytes: last.bytes.clone(),
-        value: 0,
-    })
+    let filled = || Outcome::Filled { address: call.args[1], bytes: last.bytes.clone(), value: 0 };
+    (hooks.view()?.messages() == last.messages).then(filled)
 }
 
 /// The number of the file system of home's that an fstatfs(2) names.

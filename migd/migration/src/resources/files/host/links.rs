@@ -3,15 +3,13 @@
 use crate::syscalls::Outcome;
 use crate::syscalls::paths::descriptor_in;
 use linux::path_call::{path_at, string_at};
-use linux::proc;
-use linux::proc::fdinfo::FdInfo;
 use linux::seccomp::Call;
+use machine::process::info_of;
 
 /// Decides about linkat(2). This kernel gives a name to a file of `O_TMPFILE` only if it has made the file. Other files that were
 /// open before a move may seem to lie on another mount.
 pub fn link(call: &Call) -> Outcome {
-    let flags = source_of(call)
-        .and_then(|fd| Some(FdInfo::parse(&proc::read(call.tid, &format!("fdinfo/{fd}")).ok()?)?.flags));
+    let flags = source_of(call).and_then(|fd| Some(info_of(call.tid, fd)?.flags));
     match flags.is_some_and(|flags| flags as i32 & libc::O_TMPFILE != libc::O_TMPFILE) {
         true => Outcome::Retreat("a new name for an open file".into()),
         false => Outcome::NATIVE,

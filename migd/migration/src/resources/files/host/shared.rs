@@ -3,14 +3,14 @@
 
 use crate::resources::files::messages::{Part, Question, SHARED_FLAGS, Seek, SharedFile};
 use crate::syscalls::Outcome;
+use crate::syscalls::caller::array_at;
 use crate::syscalls::descriptors::{handle_of, inode_of, with_copy};
 use crate::syscalls::hooks::SupervisorHooks;
-use linux::process_vm as memory;
 use linux::seccomp::{Answer, Call};
 use nix::errno::Errno;
 use nix::fcntl::{FcntlArg, OFlag, fcntl};
 use nix::unistd::{Whence, lseek};
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
 use std::os::fd::BorrowedFd;
 
@@ -26,33 +26,29 @@ struct Table {
 }
 
 impl OnHost {
-    fn table(&self) -> MutexGuard<'_, Table> {
-        self.0.lock()
-    }
-
     /// Takes home's list.
     pub fn set(&self, files: &[SharedFile]) {
         let parts = files.iter().map(|file| (file.inode, file.part)).collect();
-        *self.table() = Table { parts, handles: files.iter().map(|file| file.handle).collect() };
+        *self.0.lock() = Table { parts, handles: files.iter().map(|file| file.handle).collect() };
     }
 }
 
 /// What a descriptor would share, if it is one of the shared open files of its inode.
 fn part_of(call: &Call, fd: u64, files: &OnHost) -> Option<Part> {
     let inode = inode_of(call.tid, fd as i32)?;
-    files.table().parts.get(&inode).copied()
+    files.0.lock().parts.get(&inode).copied()
 }
 
 /// The handle of a shared open file, or the outcome of a call on another one.
 fn shared_handle(guest: BorrowedFd<'_>, fd: u64, files: &OnHost) -> Result<u64, Outcome> {
     let handle = handle_of(guest, fd)?;
-    let is_shared = files.table().handles.contains(&handle);
+    let is_shared = files.0.lock().handles.contains(&handle);
     if is_shared { Ok(handle) } else { Err(Outcome::NATIVE) }
 }
 
 /// Whether the first argument of a call, which has this handle, shares its position.
 pub fn shares_position(call: &Call, handle: u64, files: &OnHost) -> bool {
-    part_of(call, call.args[0], files) == Some(Part::Position) && files.table().handles.contains(&handle)
+    part_of(call, call.args[0], files) == Some(Part::Position) && files.0.lock().handles.contains(&handle)
 }
 
 /// Whether a call asks for the flags of an open file, or changes them. `O_ASYNC` needs home for any file.
@@ -94,7 +90,7 @@ pub fn decide(
 fn failed(errno: Errno) -> Outcome {
     match errno {
         Errno::EMFILE | Errno::ENFILE => Outcome::Again,
-        errno => Outcome::Answer(Answer::Error(errno)),
+        errno => Outcome::error(errno),
     }
 }
 
@@ -116,8 +112,7 @@ fn share_flags(
     let here = flags_here(guest, call.args[0])?;
     let (mask, values) = match (call.nr, call.args[1] as i32, call.args[2] as i32) {
         (libc::SYS_ioctl, ..) => {
-            let mut is_on = [0; 4];
-            memory::read(call.tid, call.args[2], &mut is_on).map_err(|_| Outcome::NATIVE)?;
+            let is_on = array_at(call, call.args[2]).map_err(|_| Outcome::NATIVE)?;
             (libc::O_NONBLOCK, if is_on == [0; 4] { 0 } else { libc::O_NONBLOCK })
         }
         (_, libc::F_SETFL, wanted) if (wanted ^ here) & (libc::O_DIRECT | libc::O_NOATIME) != 0 => {
@@ -156,8 +151,7 @@ fn seek(
     let found = ask(Question::Seek(Seek { handle, position, offset, whence }), hooks)?;
     // A mere question changes nothing, as another guest may be reading or writing.
     if (offset, whence) != (0, libc::SEEK_CUR) {
-        with_copy(guest, fd, |file| lseek(file, found, Whence::SeekSet))
-            .map_err(|errno| Outcome::Answer(Answer::Error(errno)))?;
+        with_copy(guest, fd, |file| lseek(file, found, Whence::SeekSet)).map_err(Outcome::error)?;
     }
     Ok(Outcome::Answer(Answer::Value(found)))
 }

@@ -7,7 +7,7 @@ use crate::syscalls::hooks::SupervisorHooks;
 use crate::syscalls::paths::is_of_host;
 use crate::syscalls::{Outcome, descriptors, program};
 use linux::path_call::string_at;
-use linux::seccomp::{Answer, Call};
+use linux::seccomp::Call;
 use nix::errno::Errno;
 use std::ffi::OsString;
 use std::os::fd::BorrowedFd;
@@ -18,16 +18,13 @@ use std::path::PathBuf;
 pub fn make(call: &Call, listener: BorrowedFd<'_>, hooks: &dyn SupervisorHooks) -> Outcome {
     let flags = if call.nr == libc::SYS_inotify_init1 { call.args[0] as i32 } else { 0 };
     if flags & !(libc::IN_NONBLOCK | libc::IN_CLOEXEC) != 0 {
-        return Outcome::Answer(Answer::Error(Errno::EINVAL));
+        return Outcome::error(Errno::EINVAL);
     }
     let path = match hooks.ask(Question::Watch { request: WatchRequest::Make, person: person_of(call.tid) }) {
         Ok(reply) if reply.result == 0 => reply.bytes,
         refused => return Outcome::of(refused),
     };
-    match descriptors::give(call, listener, &path, flags) {
-        Ok(()) => Outcome::Answered,
-        Err(errno) => Outcome::Answer(Answer::Error(errno)),
-    }
+    descriptors::give(call, listener, &path, flags).map_or_else(Outcome::error, |()| Outcome::Answered)
 }
 
 /// Decides about a change of what an inotify watches.
@@ -41,14 +38,14 @@ pub fn decide(call: &Call, name: &str, guest: BorrowedFd<'_>, hooks: &dyn Superv
     } else {
         let mask = call.args[2] as u32;
         let path = match string_at(call.tid, call.args[1]) {
-            None => return Outcome::Answer(Answer::Error(Errno::EFAULT)),
-            Some(path) if path.is_empty() => return Outcome::Answer(Answer::Error(Errno::ENOENT)),
+            None => return Outcome::error(Errno::EFAULT),
+            Some(path) if path.is_empty() => return Outcome::error(Errno::ENOENT),
             Some(path) => PathBuf::from(OsString::from_vec(path)),
         };
         let path = program::start_of(call.tid, &path).join(path);
         match program::place_of(call.tid, &path, mask & libc::IN_DONT_FOLLOW == 0) {
             Ok(Some(place)) => WatchRequest::Add { handle, place, mask },
-            Err(errno) if !is_of_host(&path) => return Outcome::Answer(Answer::Error(errno)),
+            Err(errno) if !is_of_host(&path) => return Outcome::error(errno),
             _ => return Outcome::Retreat(format!("{name} of a file that is not home's")),
         }
     };

@@ -16,8 +16,6 @@ use linux::{proc, socket, socket_message};
 use machine::process;
 use net::requests::{NewSocket, Question};
 use nix::errno::Errno;
-use nix::sched::{CloneFlags, setns};
-use std::fs::File;
 use std::os::fd::{AsFd, BorrowedFd};
 use std::sync::OnceLock;
 use wire::session::AT_HOME_ONLY;
@@ -56,7 +54,7 @@ pub fn connect_through_home(
             Errno::EINTR => {}
             // `ESRCH`: home does not know the guest in whose name it was asked.
             AT_HOME_ONLY | Errno::ESRCH | Errno::EADDRINUSE => return None,
-            refusal => return Some(Outcome::Answer(Answer::Error(refusal))),
+            refusal => return Some(Outcome::error(refusal)),
         }
         drop(pinned);
         sleep.pause();
@@ -128,10 +126,8 @@ fn usual_options(tid: i32, family: i32, kind: i32) -> Option<&'static Vec<Socket
     let place = [libc::AF_INET, libc::AF_INET6, libc::AF_UNIX].iter().position(|&one| one == family)?;
     let known = &KNOWN[2 * place + usize::from(kind == libc::SOCK_STREAM)];
     let look = || {
-        setns(File::open(format!("/proc/{tid}/ns/net")).ok()?, CloneFlags::CLONE_NEWNET).ok()?;
-        let new = socket::make(family, kind, 0).ok()?;
-        Some(known.get_or_init(|| options_of(new.as_fd(), family, kind)))
+        let new = socket::make(family, kind, 0)?;
+        Ok(known.get_or_init(|| options_of(new.as_fd(), family, kind)))
     };
-    // The network of this thread stays what it is.
-    known.get().or_else(|| std::thread::scope(|scope| scope.spawn(look).join().ok()?))
+    known.get().or_else(|| super::in_network_of(tid, look).ok())
 }

@@ -3,7 +3,7 @@
 //! A request of netdevice(7) is one question. A list of rtnetlink(7) comes in later calls, so it needs a socket at home
 //! ([`super::forwarded`]).
 
-use crate::syscalls::caller::person_of;
+use crate::syscalls::caller::{array_at, bytes_at, person_of};
 use crate::syscalls::deputy_calls::inside;
 use crate::syscalls::hooks::SupervisorHooks;
 use crate::syscalls::{Outcome, Supervision, descriptors, errno_of};
@@ -13,14 +13,11 @@ use linux::seccomp::{Answer, Call};
 use linux::{loopback, proc, process_vm as memory, socket};
 use net::requests::{AddressRequest, DeviceRequest, Question};
 use nix::errno::Errno;
-use nix::sched::{CloneFlags, setns};
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use std::collections::BTreeSet;
-use std::fs::File;
 use std::net::IpAddr;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::path::PathBuf;
-use std::thread;
 use std::time::{Duration, Instant};
 use wire::session::AT_HOME_ONLY;
 
@@ -60,8 +57,7 @@ fn request_of(call: &Call, guest: BorrowedFd<'_>) -> Option<DeviceRequest> {
     ((length == 0 || netdevice::is_plain(request)) && !descriptors::concerns_home(call)).then_some(())?;
     let copy = pidfd_getfd(guest, call.args[0] as i32).ok()?;
     let family = socket::number(copy.as_fd(), libc::SOL_SOCKET, libc::SO_DOMAIN).ok()?;
-    let mut question = vec![0; length];
-    memory::read(call.tid, call.args[2], &mut question).ok()?;
+    let question = bytes_at(call, call.args[2], length).ok()?;
     Some(DeviceRequest { family, request, question, person: person_of(call.tid) })
 }
 
@@ -72,9 +68,7 @@ fn give(call: &Call, told: &[u8]) -> Result<(), Errno> {
         return memory::write(tid, at, told.get(..REQUEST).ok_or(Errno::EIO)?);
     }
     // `struct ifconf`. Without a buffer, the caller asks for the length.
-    let mut list = [0; 16];
-    memory::read(tid, at, &mut list)?;
-    let list = u128::from_le_bytes(list);
+    let list = u128::from_le_bytes(array_at(call, at)?);
     let (room, buffer) = (usize::try_from(list as i32).unwrap_or(0), (list >> 64) as u64);
     let length = if buffer == 0 { told.len() } else { told.len().min(room / REQUEST * REQUEST) };
     if buffer != 0 {
@@ -84,10 +78,7 @@ fn give(call: &Call, told: &[u8]) -> Result<(), Errno> {
 }
 
 /// Threads that have bound a socket of rtnetlink(7) here, and have sent nothing since.
-fn binders() -> MutexGuard<'static, BTreeSet<i32>> {
-    static BINDERS: Mutex<BTreeSet<i32>> = Mutex::new(BTreeSet::new());
-    BINDERS.lock()
-}
+static BINDERS: Mutex<BTreeSet<i32>> = Mutex::new(BTreeSet::new());
 
 /// Held while a port is chosen. A socket that takes its port home meanwhile would be found neither there nor here.
 static PORTS: Mutex<()> = Mutex::new(());
@@ -131,7 +122,7 @@ fn take_port(tid: i32, socket: BorrowedFd<'_>, wanted: u32, hooks: &dyn Supervis
 
 /// Decides about a new socket of rtnetlink(7).
 pub fn on_new_socket(call: &Call, hooks: &dyn SupervisorHooks) -> Outcome {
-    binders().retain(|&tid| proc::thread_count(tid) > 0);
+    BINDERS.lock().retain(|&tid| proc::thread_count(tid) > 0);
     // musl's request names no address, so only the filter of a client reports it.
     match hooks.lacks_sockets() || has_glibc(call.tid) {
         true => know_home(call.tid, hooks),
@@ -147,9 +138,7 @@ fn has_glibc(tid: i32) -> bool {
 pub fn list_of(call: &Call) -> Option<List> {
     let length = call.args[2] as usize;
     (call.nr == libc::SYS_sendto && List::LENGTHS.contains(&length)).then_some(())?;
-    let mut message = vec![0; length];
-    memory::read(call.tid, call.args[1], &mut message).ok()?;
-    List::of(&message)
+    List::of(&bytes_at(call, call.args[1], length).ok()?)
 }
 
 /// Gives the sandbox home's addresses, of which the guest is about to ask: getaddrinfo(3) leaves out kinds of addresses that
@@ -158,22 +147,16 @@ fn know_home(tid: i32, hooks: &dyn SupervisorHooks) -> Outcome {
     /// Time after which home is asked again.
     const LASTS: Duration = Duration::from_secs(30);
     static KNOWN: Mutex<Option<(PathBuf, Instant)>> = Mutex::new(None);
-    let path = format!("/proc/{tid}/ns/net");
-    let Ok(network) = std::fs::read_link(&path) else { return Outcome::Nothing };
+    let Ok(network) = std::fs::read_link(format!("/proc/{tid}/ns/net")) else { return Outcome::Nothing };
     let mut known = KNOWN.lock();
     if known.as_ref().is_some_and(|(of, since)| *of == network && since.elapsed() < LASTS) {
         return Outcome::NATIVE;
     }
     let Ok(reply) = hooks.ask(Question::Address(AddressRequest::List)) else { return Outcome::Again };
     let (addresses, _) = reply.bytes.as_chunks::<16>();
-    let add = || {
-        setns(File::open(&path)?, CloneFlags::CLONE_NEWNET)?;
-        for &address in addresses {
-            loopback::add(IpAddr::from(address).to_canonical())?;
-        }
-        std::io::Result::Ok(())
-    };
-    if let Ok(Err(error)) = thread::scope(|scope| scope.spawn(add).join()) {
+    let add =
+        || addresses.iter().try_for_each(|&address| Ok(loopback::add(IpAddr::from(address).to_canonical())?));
+    if let Err(error) = super::in_network_of(tid, add) {
         tracing::warn!(%error, "a guest does not see all addresses of its home");
     }
     *known = Some((network, Instant::now()));
@@ -192,11 +175,11 @@ pub fn on_route_socket(call: &Call, socket: BorrowedFd<'_>, hooks: &dyn Supervis
         // Family, padding, port, groups.
         && matches!(address, [FAMILY, 0, .., 0, 0, 0, 0])
     {
-        binders().insert(call.tid);
+        BINDERS.lock().insert(call.tid);
         return take_port(call.tid, socket, netdevice::port_of(&address), hooks);
     }
     // getifaddrs(3) sends the same message as its second one, and may have moved since the first.
-    let is_first = binders().remove(&call.tid);
+    let is_first = BINDERS.lock().remove(&call.tid);
     match list_of(call) {
         // getaddrinfo(3) wants only the addresses, which the sandbox has. Others want their devices and networks too.
         Some(List { kind: libc::RTM_GETADDR, sequence: A_TIME.. }) if is_first => Outcome::NATIVE,

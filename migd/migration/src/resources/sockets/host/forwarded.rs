@@ -79,7 +79,7 @@ fn ask_about_socket(calls: &Supervision, handle: u64, call: &Call) -> Option<Out
                 drop(pinned);
                 match await_socket(calls, handle, true, &mut sleep, None) {
                     Ok(true) => {}
-                    Ok(false) => return Some(Outcome::Answer(Answer::Error(errno))),
+                    Ok(false) => return Some(Outcome::error(errno)),
                     Err(outcome) => return Some(outcome),
                 }
             }

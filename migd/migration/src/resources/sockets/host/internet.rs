@@ -5,23 +5,20 @@
 //! home's ([`super::forwarded`]).
 
 use super::{await_closes, devices, receiver, refusal, unix};
-use crate::syscalls::caller::person_of;
+use crate::syscalls::caller::{bytes_at, person_of};
 use crate::syscalls::hooks::SupervisorHooks;
 use crate::syscalls::{Outcome, descriptors, errno_of};
 use checkpoint::inspect::sockets::internet::{is_loopback, serves};
 use linux::fd::pidfd_getfd;
 use linux::seccomp::{Answer, Call};
-use linux::{process_vm as memory, socket, socket_address as address};
+use linux::{socket, socket_address as address};
 use net::options::is_carried_option;
 use net::own_addresses::OwnAddresses;
 use net::requests::{AddressRequest, Endpoint, Question};
 use nix::errno::Errno;
-use nix::sched::{CloneFlags, setns};
 use std::collections::BTreeSet;
-use std::fs::File;
 use std::net::SocketAddr;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
-use std::thread;
 
 /// Options that decide whether an address can be taken.
 const SHARING: [(i32, i32); 3] = [
@@ -77,11 +74,11 @@ pub fn decide(
         Err(_) => return Outcome::NATIVE,
     };
     let number = |name| socket::number(copy.as_fd(), libc::SOL_SOCKET, name);
-    let (family, kind, protocol) =
-        match (number(libc::SO_DOMAIN), number(libc::SO_TYPE), number(libc::SO_PROTOCOL)) {
-            (Ok(family), Ok(kind), Ok(protocol)) => (family, kind, protocol),
-            _ => return Outcome::NATIVE,
-        };
+    let [Ok(family), Ok(kind), Ok(protocol)] =
+        [libc::SO_DOMAIN, libc::SO_TYPE, libc::SO_PROTOCOL].map(number)
+    else {
+        return Outcome::NATIVE;
+    };
     match family {
         libc::AF_INET | libc::AF_INET6 => {}
         libc::AF_NETLINK => return devices::on_route_socket(call, copy.as_fd(), hooks),
@@ -143,8 +140,7 @@ fn made(call: &Call, name: &str, hooks: &dyn SupervisorHooks) -> Outcome {
 
 /// The address in the guest's memory. `None`: it is no address of IPv4 or IPv6.
 fn at(call: &Call, (at, length): (u64, usize)) -> Result<Option<SocketAddr>, Errno> {
-    let mut bytes = vec![0; length.min(MAX_ADDRESS)];
-    memory::read(call.tid, at, &mut bytes)?;
+    let bytes = bytes_at(call, at, length.min(MAX_ADDRESS))?;
     // The kernel accepts addresses that are followed by something else.
     let lengths = [size_of::<libc::sockaddr_in>(), size_of::<libc::sockaddr_in6>()];
     Ok(lengths.into_iter().find_map(|length| address::read(bytes.get(..length)?)))
@@ -189,7 +185,7 @@ fn bind(
             break;
         }
     }
-    Outcome::Answer(Answer::Error(last))
+    Outcome::error(last)
 }
 
 fn listen(
@@ -243,11 +239,5 @@ fn reach(
 }
 
 fn is_served_here(tid: i32, kind: i32, at: SocketAddr) -> bool {
-    let look = || {
-        let network = File::open(format!("/proc/{tid}/ns/net")).ok()?;
-        setns(network, CloneFlags::CLONE_NEWNET).ok()?;
-        serves(kind, at, &BTreeSet::new()).ok()
-    };
-    // The network of this thread stays what it is.
-    thread::scope(|scope| scope.spawn(look).join().ok().flatten()).unwrap_or(false)
+    super::in_network_of(tid, || Ok(serves(kind, at, &BTreeSet::new()).unwrap_or(false))).unwrap_or(false)
 }

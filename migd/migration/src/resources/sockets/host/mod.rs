@@ -10,14 +10,17 @@ mod unix;
 use super::messages::SocketsStay;
 use crate::resources::interface::HostSide;
 use crate::stay::Stay;
+use crate::syscalls::caller::array_at;
 use crate::syscalls::hooks::SupervisorHooks;
 use crate::syscalls::policy::{Rule, What};
 use crate::syscalls::{Handler, Outcome, Supervision, Verdict, errno_of};
 use checkpoint::image::ProcessImage;
-use linux::process_vm as memory;
-use linux::seccomp::{Answer, Call};
+use linux::seccomp::Call;
 use net::own_addresses::OwnAddresses;
 use nix::errno::Errno;
+use nix::sched::{CloneFlags, setns};
+use std::fs::File;
+use std::io;
 use std::time::Instant;
 use wire::parcel::Parcel;
 
@@ -103,8 +106,7 @@ pub fn receiver(call: &Call) -> Result<Option<(u64, usize)>, Errno> {
     const HEADER: usize = 56;
     const HEADER_AND_LENGTH: u64 = 64;
     let of_header = |at: u64| {
-        let mut header = [0; HEADER];
-        memory::read(call.tid, at, &mut header)?;
+        let header: [u8; HEADER] = array_at(call, at)?;
         let name = u64::from_le_bytes(header[..8].try_into().expect("eight bytes"));
         let length = u32::from_le_bytes(header[8..12].try_into().expect("four bytes"));
         Ok((name != 0 && length != 0).then_some((name, length as usize)))
@@ -125,7 +127,7 @@ pub fn receiver(call: &Call) -> Result<Option<(u64, usize)>, Errno> {
 pub fn refusal(result: i64) -> Outcome {
     match errno_of(result) {
         Errno::ENOBUFS => Outcome::Retreat("bind of an address that home cannot hold for the job".into()),
-        errno => Outcome::Answer(Answer::Error(errno)),
+        errno => Outcome::error(errno),
     }
 }
 
@@ -136,4 +138,13 @@ pub fn await_closes(hooks: &dyn SupervisorHooks) {
         view.send_all_closes();
         view.await_closes();
     }
+}
+
+/// Does work in the network of a guest's thread. A thread of its own does it, so that the caller's network stays what it is.
+fn in_network_of<T: Send>(tid: i32, work: impl FnOnce() -> io::Result<T> + Send) -> io::Result<T> {
+    let enter = || {
+        setns(File::open(format!("/proc/{tid}/ns/net"))?, CloneFlags::CLONE_NEWNET)?;
+        work()
+    };
+    std::thread::scope(|scope| scope.spawn(enter).join()).map_err(|_| io::ErrorKind::Other)?
 }

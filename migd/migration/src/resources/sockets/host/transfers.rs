@@ -1,14 +1,13 @@
 //! Sends and receives through a socket at home, part by part.
 
-use crate::syscalls::caller::person_of;
+use crate::syscalls::caller::{array_at, bytes_at, person_of};
 use crate::syscalls::deputy_calls::inside;
 use crate::syscalls::sleep::Sleep;
 use crate::syscalls::{Outcome, Supervision, errno_of};
 use linux::process_vm as memory;
 use linux::seccomp::{Answer, Call};
 use machine::process;
-use net::requests::Question;
-use net::requests::{Received, Sent, SocketRequest, Waited};
+use net::requests::{Question, Received, Sent, SocketRequest, Waited};
 use nix::errno::Errno;
 use wire::session::{AT_HOME_ONLY, Reply};
 
@@ -28,8 +27,7 @@ const FLAGS_AT: u64 = 48;
 const SENT_AT: u64 = 56;
 
 fn words_at(call: &Call, address: u64, count: u64) -> Option<Vec<u64>> {
-    let mut bytes = vec![0; 8 * count as usize];
-    memory::read(call.tid, address, &mut bytes).ok()?;
+    let bytes = bytes_at(call, address, 8 * count as usize).ok()?;
     Some(bytes.as_chunks().0.iter().map(|word| u64::from_le_bytes(*word)).collect())
 }
 
@@ -250,16 +248,13 @@ pub fn transfer(calls: &Supervision, handle: u64, mut transfer: Transfer<'_>) ->
 
 /// The address of this length in a caller's memory. No option that home sets is longer than an address.
 pub fn address_at(call: &Call, at: u64, length: u64) -> Option<Vec<u8>> {
-    let mut bytes =
-        vec![0; Some(length as u32 as usize).filter(|&it| it <= size_of::<libc::sockaddr_storage>())?];
-    memory::read(call.tid, at, &mut bytes).ok().map(|()| bytes)
+    let length = Some(length as u32 as usize).filter(|&it| it <= size_of::<libc::sockaddr_storage>())?;
+    bytes_at(call, at, length).ok()
 }
 
 /// The room that a caller names at this place.
 pub fn room_at(call: &Call, at: u64) -> Result<u32, Errno> {
-    let mut room = [0; 4];
-    memory::read(call.tid, at, &mut room)?;
-    u32::try_from(i32::from_le_bytes(room)).map_err(|_| Errno::EINVAL)
+    u32::try_from(i32::from_le_bytes(array_at(call, at)?)).map_err(|_| Errno::EINVAL)
 }
 
 /// Gives the caller an address, as far as it has room. The length is told in full.

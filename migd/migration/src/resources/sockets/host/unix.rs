@@ -3,13 +3,13 @@
 
 use super::{receiver, refusal};
 use crate::sandbox::UNCOVERED;
-use crate::syscalls::caller::person_of;
+use crate::syscalls::caller::{bytes_at, person_of};
 use crate::syscalls::hooks::SupervisorHooks;
 use crate::syscalls::paths::is_of_host;
 use crate::syscalls::{Outcome, program};
 use checkpoint::inspect::sockets::file_number;
 use linux::seccomp::{Answer, Call};
-use linux::{process_vm as memory, socket, socket_address as address};
+use linux::{socket, socket_address as address};
 use net::own_addresses::OwnAddresses;
 use net::requests::{AddressRequest, Endpoint, Question};
 use nix::errno::Errno;
@@ -104,8 +104,7 @@ fn name_in(call: &Call) -> Result<Vec<u8>, Errno> {
     let (at, length) = receiver(call)?
         .filter(|&(_, length)| length <= size_of::<libc::sockaddr_un>())
         .ok_or(Errno::EINVAL)?;
-    let mut name = vec![0; length];
-    memory::read(call.tid, at, &mut name)?;
+    let name = bytes_at(call, at, length)?;
     if name.starts_with(&(libc::AF_UNIX as u16).to_ne_bytes()) { Ok(name) } else { Err(Errno::EINVAL) }
 }
 
