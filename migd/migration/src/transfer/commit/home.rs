@@ -54,27 +54,31 @@ pub enum Outcome {
     Lost,
 }
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 enum State {
+    #[default]
     Idle,
     Preparing,
     PreCopying,
-    Copying { sent: bool, ready: bool },
-    Recording { source_lost: bool },
-    Committing { source_lost: bool },
-    Fencing { source_lost: bool },
+    Copying {
+        sent: bool,
+        ready: bool,
+    },
+    Recording {
+        source_lost: bool,
+    },
+    Committing {
+        source_lost: bool,
+    },
+    Fencing {
+        source_lost: bool,
+    },
     Over,
 }
 
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, Default)]
 pub struct Home {
     state: State,
-}
-
-impl Default for Home {
-    fn default() -> Self {
-        Home { state: State::Idle }
-    }
 }
 
 impl Home {
@@ -132,9 +136,5 @@ impl Home {
         };
         self.state = next;
         actions
-    }
-
-    pub fn is_over(&self) -> bool {
-        self.state == State::Over
     }
 }

@@ -2,7 +2,7 @@
 //! that is lost starts again from a checkpoint. `COMMIT_SEEDS` is the number of runs that get every fault at every step.
 
 use super::*;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 /// A small random generator (xorshift64*). The same seed gives the same run.
@@ -23,14 +23,11 @@ enum Party {
     Target,
 }
 
-/// A message of a party to home.
-type Report = HomeEvent;
-
 #[derive(Debug, Clone, Copy)]
 enum Event {
     Home(HomeEvent),
     Order(Party, Order),
-    Report(Party, Report),
+    Report(Party, HomeEvent),
     SourceSelf(SourceEvent),
     TargetSelf(TargetEvent),
     Cut(Party),
@@ -87,9 +84,9 @@ struct World {
     /// When the link was cut.
     cut: BTreeMap<Party, u64>,
     /// Links that were told lost: nothing more is delivered on them.
-    home_has_lost: BTreeMap<Party, bool>,
-    host_has_lost: BTreeMap<Party, bool>,
-    dead: BTreeMap<Party, bool>,
+    home_has_lost: BTreeSet<Party>,
+    host_has_lost: BTreeSet<Party>,
+    dead: BTreeSet<Party>,
     outcome: Option<Outcome>,
     steps: u64,
     /// Makes home deliberately wrong, to see that the checks find it.
@@ -118,9 +115,9 @@ impl World {
             at_target: Copy::None,
             restarted: Copy::None,
             cut: BTreeMap::new(),
-            home_has_lost: BTreeMap::new(),
-            host_has_lost: BTreeMap::new(),
-            dead: BTreeMap::new(),
+            home_has_lost: BTreeSet::new(),
+            host_has_lost: BTreeSet::new(),
+            dead: BTreeSet::new(),
             outcome: None,
             steps: 0,
             forgets_early: false,
@@ -135,6 +132,16 @@ impl World {
 
     fn latency(&mut self) -> u64 {
         1 + self.dice.below(20)
+    }
+
+    fn soon(&mut self, event: Event) {
+        let delay = self.latency();
+        self.at(delay, event);
+    }
+
+    /// Whether a piece of work fails.
+    fn fails(&mut self) -> bool {
+        self.dice.below(20) == 0
     }
 
     fn run(&mut self, faults: &[Fault]) {
@@ -157,7 +164,7 @@ impl World {
 
     /// Whether one side has given the connection up: what is under way on it never arrives.
     fn is_broken(&self, party: Party) -> bool {
-        self.home_has_lost.contains_key(&party) || self.host_has_lost.contains_key(&party)
+        self.home_has_lost.contains(&party) || self.host_has_lost.contains(&party)
     }
 
     fn is_cut(&self, party: Party) -> bool {
@@ -186,29 +193,13 @@ impl World {
     fn handle(&mut self, event: Event) {
         match event {
             Event::Home(event) => self.home_step(event),
-            Event::Order(party, order) => {
-                if self.is_broken(party) {
-                    return;
-                }
-                if self.is_cut(party) {
-                    return self.at(RESEND, event);
-                }
-                match party {
-                    Party::Source => self.source_step(SourceEvent::Order(order)),
-                    Party::Target => self.target_step(TargetEvent::Order(order)),
-                }
-            }
-            Event::Report(party, told) => {
-                if self.is_broken(party) {
-                    return;
-                }
-                if self.is_cut(party) {
-                    return self.at(RESEND, event);
-                }
-                self.home_step(told);
-            }
-            Event::SourceSelf(event) if !self.dead.contains_key(&Party::Source) => self.source_step(event),
-            Event::TargetSelf(event) if !self.dead.contains_key(&Party::Target) => self.target_step(event),
+            Event::Order(party, _) | Event::Report(party, _) if self.is_broken(party) => {}
+            Event::Order(party, _) | Event::Report(party, _) if self.is_cut(party) => self.at(RESEND, event),
+            Event::Order(Party::Source, order) => self.source_step(SourceEvent::Order(order)),
+            Event::Order(Party::Target, order) => self.target_step(TargetEvent::Order(order)),
+            Event::Report(_, told) => self.home_step(told),
+            Event::SourceSelf(event) if !self.dead.contains(&Party::Source) => self.source_step(event),
+            Event::TargetSelf(event) if !self.dead.contains(&Party::Target) => self.target_step(event),
             Event::SourceSelf(_) | Event::TargetSelf(_) => {}
             Event::Cut(party) => self.cut_link(party),
             Event::CutFor(party, time) => {
@@ -217,7 +208,7 @@ impl World {
             }
             Event::Heal(party) => {
                 // The link has a new connection, unless a side has given it up.
-                if !self.is_broken(party) && !self.dead.contains_key(&party) {
+                if !self.is_broken(party) && !self.dead.contains(&party) {
                     self.cut.remove(&party);
                     self.turn_copy(party, Copy::Paused, Copy::Runs);
                 }
@@ -227,7 +218,7 @@ impl World {
             }
             Event::HostPauses(..) => {}
             Event::Crash(party) => {
-                self.dead.insert(party, true);
+                self.dead.insert(party);
                 match party {
                     Party::Source => self.at_source = Copy::None,
                     Party::Target => self.at_target = Copy::None,
@@ -235,28 +226,21 @@ impl World {
                 self.cut_link(party);
             }
             Event::HomeLost(party, since) => {
-                if self.is_cut_since(party, since) && self.home_has_lost.insert(party, true).is_none() {
-                    let lost = match party {
-                        Party::Source => HomeEvent::SourceLost,
-                        Party::Target => HomeEvent::TargetLost,
+                if self.is_cut_since(party, since) && self.home_has_lost.insert(party) {
+                    let (lost, there) = match party {
+                        Party::Source => (HomeEvent::SourceLost, Outcome::Failed),
+                        Party::Target => (HomeEvent::TargetLost, Outcome::Moved),
                     };
                     self.home_step(lost);
                     // After the move, the only host of the process may be gone.
-                    let there = match party {
-                        Party::Source => Some(Outcome::Failed),
-                        Party::Target => Some(Outcome::Moved),
-                    };
-                    if self.outcome == there {
+                    if self.outcome == Some(there) {
                         self.restart();
                     }
                 }
             }
             Event::HostLost(party, since) => {
-                let alive = !self.dead.contains_key(&party);
-                if alive
-                    && self.is_cut_since(party, since)
-                    && self.host_has_lost.insert(party, true).is_none()
-                {
+                let alive = !self.dead.contains(&party);
+                if alive && self.is_cut_since(party, since) && self.host_has_lost.insert(party) {
                     match party {
                         Party::Source => self.source_step(SourceEvent::LinkLost),
                         Party::Target => self.target_step(TargetEvent::LinkLost),
@@ -289,20 +273,14 @@ impl World {
             match action {
                 HomeAction::ToTarget(order) => {
                     if self.forgets_early && order == Order::Commit {
-                        let delay = self.latency();
-                        self.at(delay, Event::Order(Party::Source, Order::Forget));
+                        self.soon(Event::Order(Party::Source, Order::Forget));
                     }
-                    let delay = self.latency();
-                    self.at(delay, Event::Order(Party::Target, order));
+                    self.soon(Event::Order(Party::Target, order));
                 }
-                HomeAction::ToSource(order) => {
-                    let delay = self.latency();
-                    self.at(delay, Event::Order(Party::Source, order));
-                }
+                HomeAction::ToSource(order) => self.soon(Event::Order(Party::Source, order)),
                 HomeAction::Record => {
                     let delay = self.latency();
-                    let result =
-                        if self.dice.below(20) == 0 { HomeEvent::RecordFailed } else { HomeEvent::Recorded };
+                    let result = if self.fails() { HomeEvent::RecordFailed } else { HomeEvent::Recorded };
                     self.at(delay, Event::Home(result));
                 }
                 HomeAction::AwaitFence => {
@@ -321,35 +299,28 @@ impl World {
         }
     }
 
-    fn tell(&mut self, party: Party, told: Report) {
-        let delay = self.latency();
-        self.at(delay, Event::Report(party, told));
+    fn tell(&mut self, party: Party, told: HomeEvent) {
+        self.soon(Event::Report(party, told));
     }
 
     fn source_step(&mut self, event: SourceEvent) {
         for action in self.source.step(event) {
             match action {
                 SourceAction::PreCopy => {
-                    let failed = self.dice.below(20) == 0;
-                    let result = if failed { SourceEvent::SendFailed } else { SourceEvent::Converged };
-                    let delay = self.latency();
-                    self.at(delay, Event::SourceSelf(result));
+                    let result = if self.fails() { SourceEvent::SendFailed } else { SourceEvent::Converged };
+                    self.soon(Event::SourceSelf(result));
                 }
                 SourceAction::TellConverged => self.tell(Party::Source, HomeEvent::Converged),
                 SourceAction::FreezeAndSend => {
                     self.at_source = Copy::FrozenFiles;
-                    let failed = self.dice.below(20) == 0;
+                    let failed = self.fails();
                     let result = if failed { SourceEvent::SendFailed } else { SourceEvent::Sent };
                     let delay = self.latency();
                     self.at(delay, Event::SourceSelf(result));
                     if !failed {
                         // The image arrives after it was sent.
                         let delay = delay + self.latency();
-                        let built = if self.dice.below(20) == 0 {
-                            TargetEvent::BuildFailed
-                        } else {
-                            TargetEvent::Built
-                        };
+                        let built = if self.fails() { TargetEvent::BuildFailed } else { TargetEvent::Built };
                         self.at(delay, Event::TargetSelf(built));
                     }
                 }
@@ -367,13 +338,8 @@ impl World {
         for action in self.target.step(event) {
             match action {
                 TargetAction::MakePlace => {
-                    let made = if self.dice.below(20) == 0 {
-                        TargetEvent::BuildFailed
-                    } else {
-                        TargetEvent::PlaceMade
-                    };
-                    let delay = self.latency();
-                    self.at(delay, Event::TargetSelf(made));
+                    let made = if self.fails() { TargetEvent::BuildFailed } else { TargetEvent::PlaceMade };
+                    self.soon(Event::TargetSelf(made));
                 }
                 TargetAction::TellPrepared => self.tell(Party::Target, HomeEvent::Prepared),
                 TargetAction::TellReady => {
@@ -479,7 +445,7 @@ fn a_home_that_skips_the_lease_is_found() {
 fn a_late_event_is_ignored() {
     let mut home = Home::default();
     assert_eq!(home.step(HomeEvent::Running), [HomeAction::Ignore(HomeEvent::Running)]);
-    assert!(!home.is_over());
+    assert_eq!(home.step(HomeEvent::Begin), [HomeAction::ToTarget(Order::Prepare)]);
     let mut target = Target::default();
     assert_eq!(target.step(TargetEvent::LinkLost), [TargetAction::Discard]);
     assert_eq!(

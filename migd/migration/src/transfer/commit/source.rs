@@ -36,8 +36,9 @@ pub enum SourceAction {
     Ignore(SourceEvent),
 }
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 enum State {
+    #[default]
     Running,
     /// The process runs, and its memory is sent.
     PreCopying,
@@ -51,15 +52,9 @@ enum State {
     Gone,
 }
 
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, Default)]
 pub struct Source {
     state: State,
-}
-
-impl Default for Source {
-    fn default() -> Self {
-        Source { state: State::Running }
-    }
 }
 
 impl Source {

@@ -35,8 +35,9 @@ pub enum TargetAction {
     Ignore(TargetEvent),
 }
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 enum State {
+    #[default]
     Idle,
     Preparing,
     Receiving,
@@ -46,15 +47,9 @@ enum State {
     Gone,
 }
 
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, Default)]
 pub struct Target {
     state: State,
-}
-
-impl Default for Target {
-    fn default() -> Self {
-        Target { state: State::Idle }
-    }
 }
 
 impl Target {
