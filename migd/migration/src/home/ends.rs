@@ -64,11 +64,10 @@ impl Home {
 
     /// Handles the loss of a link; `true`: the shepherd's work is done.
     pub fn host_lost(&mut self, connection: u64, why: &str) -> bool {
-        let current = matches!(&self.job.place, Place::Away(away) if away.host.number == connection);
-        if !current {
+        let Place::Away(away) = &self.job.place else { return false };
+        if away.host.number != connection {
             return false;
         }
-        let Place::Away(away) = &self.job.place else { return false };
         let first = self.job.args.pid;
         if self.emptied == Some(connection) && away.members.iter().all(|one| one.deputy.pid() != first) {
             // The others were forked away. Home was making their deputies when they ended.

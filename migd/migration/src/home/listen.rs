@@ -77,7 +77,7 @@ impl Home {
             if let Err(error) = self.moves.limit.check() {
                 return Heard::failed(HomeEvent::TimedOut, error);
             }
-            let is_decided = parties.target.is_some() && self.moves.limit.is_committed();
+            let is_decided = parties.target.is_some() && self.moves.limit.is_committed;
             if deadline.is_some_and(|deadline| Instant::now() >= deadline) && !is_decided {
                 let error = MoveError::Node("the other node did not answer in time".into());
                 return Heard::failed(HomeEvent::TimedOut, error);

@@ -119,21 +119,19 @@ impl Home {
     fn new(job: Job, moves: Moves, checkpoints: Checkpoints) -> Home {
         let processes = crate::resources::processes::AtHome::new(&job.args);
         let resources = HomeResources { checkpoints, processes, ..HomeResources::default() };
-        let (patience, write_lag) = (crate::host::SILENCE_LIMIT, homefs::client::WRITE_LAG);
-        let (reuse, first, over, is_lost, is_cut_off, emptied, unended) = Default::default();
         Home {
             resources,
             job,
             moves,
-            reuse,
-            first,
-            patience,
-            write_lag,
-            over,
-            is_lost,
-            is_cut_off,
-            emptied,
-            unended,
+            reuse: SandboxReuse::default(),
+            first: None,
+            patience: crate::host::SILENCE_LIMIT,
+            write_lag: homefs::client::WRITE_LAG,
+            over: false,
+            is_lost: false,
+            is_cut_off: false,
+            emptied: None,
+            unended: Vec::new(),
         }
     }
 

@@ -66,8 +66,7 @@ impl Host {
                     Event::Message(signal @ ToHost::Kill { .. }) => self.guests.take_signal(signal),
                     Event::Message(ToHost::AskStops(number)) => self.guests.ask_stops(number),
                     Event::Message(ToHost::HaveDeputies { pids }) => self.guests.new_deputies.extend(pids),
-                    Event::Message(_) => {}
-                    Event::Order(_) => {}
+                    Event::Message(_) | Event::Order(_) => {}
                     Event::Pulled(pulled) => self.arrival.pulled = Some(pulled),
                 }
             }

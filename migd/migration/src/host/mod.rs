@@ -103,28 +103,24 @@ pub(crate) enum Next {
 impl Host {
     /// A host without a sandbox or guests.
     fn new(args: HostArgs, inbox: Inbox<Event>, shared: Arc<Shared>) -> Host {
-        let (stay, guests) = (Arc::clone(&shared.stay), Guests::new(Arc::clone(&shared.stay)));
-        let (reports, arrival, departing, origin, retained, why, is_cut, continued, restarts, is_vacated) =
-            Default::default();
-        let (patience, write_lag) = (SILENCE_LIMIT, homefs::client::WRITE_LAG);
         Host {
             args,
             inbox,
-            stay,
+            stay: Arc::clone(&shared.stay),
+            guests: Guests::new(Arc::clone(&shared.stay)),
             shared,
-            guests,
-            reports,
-            arrival,
-            departing,
-            origin,
-            retained,
-            why,
-            is_cut,
-            continued,
-            patience,
-            write_lag,
-            restarts,
-            is_vacated,
+            reports: Reports::default(),
+            arrival: Arrival::default(),
+            departing: Departing::default(),
+            origin: Origin::default(),
+            retained: Retained::default(),
+            why: String::new(),
+            is_cut: false,
+            continued: None,
+            patience: SILENCE_LIMIT,
+            write_lag: homefs::client::WRITE_LAG,
+            restarts: false,
+            is_vacated: false,
         }
     }
 

@@ -295,33 +295,28 @@ impl HostLink {
     pub fn gone(name: &str, key: &ClusterKey) -> anyhow::Result<HostLink> {
         let address = SocketAddr::from(([0; 4], 0));
         let dial = Arc::new(Dial { address, token: [0; 16], config: key.client_config()? });
-        let (number, view_connection, queue, credits, relay, expected, traffic) = Default::default();
-        let (name, link, stops_asked) = (name.into(), Link::gone(), Arc::default());
         Ok(HostLink {
-            name,
-            number,
-            view_connection,
-            link,
-            queue,
-            credits,
-            relay,
-            expected,
+            name: name.into(),
+            number: 0,
+            view_connection: 0,
+            link: Link::gone(),
+            queue: Arc::default(),
+            credits: Arc::default(),
+            relay: Arc::default(),
+            expected: Arc::default(),
             dial,
-            traffic,
-            stops_asked,
+            traffic: Arc::default(),
+            stops_asked: Arc::default(),
             welcomed: Arc::default(),
         })
     }
 
     /// Tells a node that the announced session does not come, so that what was promised to it is free again.
     pub fn withdraw(&self, node: &TargetNode) {
-        let (address, token) = (self.dial.address, parse_token(&node.token));
-        let tell = move || {
-            let preamble = Preamble { kind: PreambleKind::Withdrawn, token: token.unwrap_or_default() };
-            // If the message is lost, the promise ends by itself.
-            let told = TcpStream::connect_timeout(&address, CONNECT_LIMIT);
-            let _ = told.and_then(|mut stream| stream.write_all(&preamble.to_bytes()));
-        };
+        let token = parse_token(&node.token).unwrap_or_default();
+        let dial = Dial { address: self.dial.address, token, config: Arc::clone(&self.dial.config) };
+        // If the message is lost, the promise ends by itself.
+        let tell = move || drop(dial.dial(PreambleKind::Withdrawn, CONNECT_LIMIT));
         drop(linux::threads::spawn("withdraw", tell));
     }
 

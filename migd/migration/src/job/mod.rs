@@ -117,25 +117,22 @@ pub struct Job {
 
 impl Job {
     pub fn new(args: HomeArgs, inbox: Inbox<Event>, daemon: ControlServer<HomeEvent>) -> Job {
-        let (put_off, view, token, pids, epoch, users, plan, closing, witnesses, needs_home, last_host) =
-            Default::default();
-        let place = Place::Home;
         Job {
             args,
             inbox,
-            put_off,
+            put_off: VecDeque::new(),
             daemon,
-            view,
-            token,
-            place,
-            pids,
-            epoch,
-            users,
-            plan,
-            closing,
-            witnesses,
-            needs_home,
-            last_host,
+            view: None,
+            token: [0; 16],
+            place: Place::Home,
+            pids: Vec::new(),
+            epoch: 0,
+            users: Users::default(),
+            plan: None,
+            closing: BTreeSet::new(),
+            witnesses: Witnesses::default(),
+            needs_home: None,
+            last_host: None,
         }
     }
 

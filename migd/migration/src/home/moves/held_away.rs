@@ -65,7 +65,7 @@ pub fn bring_home(
     if home.moves.is_held {
         passes(home, source, started);
     }
-    let may_help = home.moves.keeping.take_unfit() && home.moves.no_room.is_none();
+    let may_help = std::mem::take(&mut home.moves.keeping.unfit) && home.moves.no_room.is_none();
     if may_help && home.moves.limit.check().is_ok() && matches!(home.job.place, Place::Away(_)) {
         tracing::warn!(%error, "it comes home with all of its memory");
         return back::move_home(home, id, source.clone(), params);

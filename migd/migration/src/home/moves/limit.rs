@@ -24,10 +24,6 @@ impl CalledOff {
         }
         ids.push(id);
     }
-
-    fn has(&self, id: u64) -> bool {
-        self.0.lock().contains(&id)
-    }
 }
 
 /// The limit of one move.
@@ -36,39 +32,25 @@ pub struct Limit {
     id: u64,
     until: Instant,
     called_off: CalledOff,
-    committed: bool,
+    /// There is no way back. Set just before the target is told of the commit, and cleared when a move begins anew.
+    pub is_committed: bool,
 }
 
 impl Limit {
     /// A limit for the move with this number, which may take as long as `within`.
     pub fn new(id: u64, within: Duration, called_off: &CalledOff) -> Limit {
         let within = within.max(Duration::from_secs(1));
-        Limit { id, until: Instant::now() + within, called_off: called_off.clone(), committed: false }
+        Limit { id, until: Instant::now() + within, called_off: called_off.clone(), is_committed: false }
     }
 
     /// Whether the move may go on.
     pub fn check(&self) -> Result<(), MoveError> {
-        match self.committed {
+        match self.is_committed {
             true => Ok(()),
-            false if self.called_off.has(self.id) => Err(MoveError::CalledOff),
+            false if self.called_off.0.lock().contains(&self.id) => Err(MoveError::CalledOff),
             false if Instant::now() >= self.until => Err(MoveError::TimeOver),
             false => Ok(()),
         }
-    }
-
-    /// Begins the move, perhaps anew.
-    pub fn begin(&mut self) {
-        self.committed = false;
-    }
-
-    /// Marks the move as committed, just before the target is told: there is no way back.
-    pub fn commit(&mut self) {
-        self.committed = true;
-    }
-
-    /// Whether the commit has been told.
-    pub fn is_committed(&self) -> bool {
-        self.committed
     }
 }
 
@@ -84,7 +66,7 @@ mod tests {
         assert!(limit.check().is_ok(), "another move was meant");
         called_off.add(7);
         assert!(matches!(limit.check(), Err(MoveError::CalledOff)));
-        limit.commit();
+        limit.is_committed = true;
         assert!(limit.check().is_ok());
     }
 }

@@ -56,7 +56,7 @@ pub fn move_out(
     let MoveParams { dry_run, manner, is_restless, .. } = params;
     home.job.progress(id, "preparing", 0, 0);
     let epoch = home.job.next_epoch();
-    let keeps = manner.keep_ms > 0 && !manner.stop && !dry_run && home.moves.keeping.has_room();
+    let keeps = manner.keep_ms > 0 && !manner.stop && !dry_run && home.moves.keeping.room.is_there();
     let clocks = Offsets::of(home.job.args.pid).ok();
     let (back, known) = back.unzip();
     // A vacant sandbox makes the task while this node looks at the process.
@@ -246,8 +246,7 @@ impl Phases for Out {
     }
 
     fn abort_target(&mut self, _: &mut Home) {
-        let abort = self.move_state.abort();
-        self.move_state.tell_target(&self.host, abort);
+        self.move_state.tell_target(&self.host, self.move_state.abort());
     }
 
     fn abort_source(&mut self, _: &mut Home) {

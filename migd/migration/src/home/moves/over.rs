@@ -6,7 +6,6 @@ use crate::error::MoveError;
 use crate::home::Home;
 use crate::home::listen::Parties;
 use crate::job::host_link::HostLink;
-use crate::job::record::{self, Record};
 use crate::job::rest::Rest;
 use crate::job::{Place, no_view};
 use crate::resources::system::messages::HomeMachine;
@@ -77,11 +76,8 @@ pub fn move_over(
         Outcome::Failed | Outcome::Lost => {
             target.link.close();
             home.job.silence(&target);
-            let node = source.name.clone();
-            let pids = home.job.pids.clone();
-            let back = Record { pid: home.job.args.pid, epoch, node, refilling: false, pids, lost: None };
             if !home.over
-                && let Err(error) = record::commit(&home.job.args.record, &back)
+                && let Err(error) = home.job.record(epoch, source.name.clone(), false)
             {
                 // Only the daemon reads the record, and only if this shepherd dies.
                 tracing::warn!(%error, "the record could not be set right");
@@ -193,13 +189,11 @@ impl Phases for Over<'_> {
     }
 
     fn abort_target(&mut self, _: &mut Home) {
-        let abort = self.move_state.abort();
-        self.move_state.tell_target(self.target, abort);
+        self.move_state.tell_target(self.target, self.move_state.abort());
     }
 
     fn abort_source(&mut self, home: &mut Home) {
-        let abort = self.move_state.abort();
-        self.move_state.tell_source(home, self.source, abort);
+        self.move_state.tell_source(home, self.source, self.move_state.abort());
     }
 
     fn wait(&mut self, home: &mut Home) -> HomeEvent {

@@ -173,7 +173,7 @@ impl MoveState {
 
 /// Runs a move to its end.
 pub fn run_move(home: &mut Home, phases: &mut dyn Phases) -> Outcome {
-    home.moves.limit.begin();
+    home.moves.limit.is_committed = false;
     let mut machine = commit::Home::default();
     let mut events = VecDeque::from([HomeEvent::Begin]);
     loop {
@@ -223,7 +223,7 @@ fn begin_phase(home: &mut Home, phases: &mut dyn Phases, order: Order) -> Vec<Ho
         Order::PreCopy => phases.pre_copy(home),
         Order::Freeze => phases.freeze(home),
         Order::Commit => {
-            home.moves.limit.commit();
+            home.moves.limit.is_committed = true;
             phases.commit(home)
         }
         Order::Forget => phases.forget(home),

@@ -41,13 +41,9 @@ pub fn push_the_rest(home: &mut Home) -> Option<PulledFigures> {
 
 /// Handles the loss of a host that had the only copy of some memory. Guests that have not ended by that are ended.
 fn lose_the_rest(home: &mut Home) -> Option<PulledFigures> {
-    let from = match &home.job.place {
-        Place::Away(away) => away.rest.as_ref().and_then(|rest| match &rest.whence {
-            Whence::There { host, .. } => Some(host.name.clone()),
-            Whence::Here(_) => None,
-        }),
-        Place::Home | Place::Gone => None,
-    }?;
+    let Place::Away(away) = &home.job.place else { return None };
+    let Whence::There { host, .. } = &away.rest.as_ref()?.whence else { return None };
+    let from = host.name.clone();
     home.give_up(&format!("node {from}, which had a part of its memory still, was lost"));
     None
 }

@@ -17,30 +17,14 @@ use wire::control::TargetNode;
 /// Decides whether this node can retain memory.
 pub struct RetentionPolicy {
     pub room: Room,
-    /// Retained memory could not be brought to the state of the guest's.
-    unfit: bool,
+    /// The last move home failed because of retained memory. Another one, which brings all memory, need not fail.
+    pub unfit: bool,
 }
 
 impl RetentionPolicy {
     /// Observes the limits of this process.
     pub fn of(pid: i32) -> RetentionPolicy {
         RetentionPolicy { room: Room::of(pid), unfit: false }
-    }
-
-    /// Whether this node has memory to spare.
-    pub fn has_room(&mut self) -> bool {
-        self.room.is_there()
-    }
-
-    /// Notes whether a move home failed because of memory in the deputies.
-    pub fn set_unfit(&mut self, unfit: bool) {
-        self.unfit = unfit;
-    }
-
-    /// Whether the last move home failed because of retained memory. Another one, which brings all memory,
-    /// need not fail.
-    pub fn take_unfit(&mut self) -> bool {
-        std::mem::take(&mut self.unfit)
     }
 
     /// Gives retained memory back when its time is over, or when memory is short.

@@ -360,16 +360,12 @@ fn rebuild(host: &mut Host, epoch: u64) -> anyhow::Result<Vec<Built>> {
     }
     for (image, tracee) in images.iter_mut().zip(&mut family.0) {
         // A process that was not seen frozen may have gone elsewhere since its task entered a directory.
-        let entered = match incoming
+        let known = incoming
             .prepared
             .get(&image.pid)
-            .and_then(|task| task.directory)
             .filter(|_| incoming.as_announced)
-        {
-            Some(entered) => entered,
-            None => enter_directory(tracee, image.pid, &token)?,
-        };
-        if entered {
+            .and_then(|task| task.directory);
+        if known.map_or_else(|| enter_directory(tracee, image.pid, &token), Ok)? {
             note_directory(image, tracee, &token)?;
         }
     }
@@ -491,12 +487,11 @@ fn fill(
     let listener = match listener {
         Some(_) if image.supplement.is_confined => bail!("it has a filter that does not keep its sandbox"),
         Some(listener) => listener,
-        None if image.supplement.is_confined => {
-            install::install_confined(rebuild.tracee(), &incoming.ids_of(image), &left)
-                .context("installing the filter")?
+        None => {
+            let install =
+                if image.supplement.is_confined { install::install_confined } else { install::install };
+            install(rebuild.tracee(), &incoming.ids_of(image), &left).context("installing the filter")?
         }
-        None => install::install(rebuild.tracee(), &incoming.ids_of(image), &left)
-            .context("installing the filter")?,
     };
     checkpoint::deputy::copy_locks(rebuild.tracee(), &image.files).context("taking its locks")?;
     rebuild.finish().context("rebuilding its state")?;

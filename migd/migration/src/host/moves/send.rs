@@ -234,24 +234,16 @@ fn freeze_and_send(host: &mut Host, epoch: u64) -> Result<SendFigures, MoveError
     let stop_us = begun.elapsed().as_micros() as u64;
     host.report_closes(true);
     let is_there = |top: &i32| {
-        host.guests.new_deputies.contains(top)
-            || host
-                .guests
-                .known
-                .iter()
-                .any(|guest| guest.inside == *top && tree.live_tid_of(guest.pid).is_some())
+        let mut named = host.guests.known.iter().filter(|guest| guest.inside == *top);
+        host.guests.new_deputies.contains(top) || named.any(|guest| tree.live_tid_of(guest.pid).is_some())
     };
     if let Some(top) = host.departing.tops.iter().find(|top| !is_there(top)) {
         host.departing.frozen = Some(tree);
         return Err(MoveError::Failed(format!("process {top} has just ended")));
     }
-    let leaving = host.departing.leaving.take_if(|leaving| leaving.epoch == epoch);
-    let mut leaving = match leaving {
-        Some(leaving) => leaving,
-        None => {
-            host.departing.frozen = Some(tree);
-            return Err(MoveError::Failed("the guests were not followed in this move".into()));
-        }
+    let Some(mut leaving) = host.departing.leaving.take_if(|leaving| leaving.epoch == epoch) else {
+        host.departing.frozen = Some(tree);
+        return Err(MoveError::Failed("the guests were not followed in this move".into()));
     };
     // A deputy that has to execute another program loses what was placed in it.
     leaving.follow_only(|pid| host.departing.named.get(&pid).is_none_or(|told| told.is_run_by(pid)));

@@ -68,13 +68,6 @@ pub struct Carried {
     pub shared: BTreeSet<u64>,
 }
 
-impl Carried {
-    /// The files that a child has from its parent. It has none of the parent's own locks.
-    pub fn of_child(&self) -> Carried {
-        Carried { fds: self.fds.clone(), locked: BTreeSet::new(), shared: self.shared.clone() }
-    }
-}
-
 impl Member {
     /// A process whose deputy was just parked, and retains no memory.
     pub fn new(deputy: Deputy, image: ProcessImage, carried: Carried, forked: bool) -> Member {

@@ -10,7 +10,7 @@ use checkpoint::restore::RestoreError;
 use checkpoint::tracee::Tracee;
 use linux::proc::status::Owner;
 use machine::process::session;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use wire::sandbox::ProcessIds;
 
 impl Away {
@@ -103,13 +103,10 @@ impl<'a> Maker<'a> {
         Ok(forked)
     }
 
-    /// The files that the new process has of the maker's.
+    /// The files that the new process has of the maker's. It has none of the maker's own locks.
     pub fn passes_on(&self, carried: &Carried) -> Carried {
-        let mut carried = carried.of_child();
-        if self.other_user.is_some() {
-            carried.fds.clear();
-        }
-        carried
+        let fds = if self.other_user.is_some() { BTreeMap::new() } else { carried.fds.clone() };
+        Carried { fds, locked: BTreeSet::new(), shared: carried.shared.clone() }
     }
 }
 

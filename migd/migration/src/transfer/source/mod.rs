@@ -49,9 +49,7 @@ pub trait SourceNode {
         false
     }
     /// Replaces whatever only this node understands in states that were just read.
-    fn translate(&mut self, _: &mut FrozenTree, _: &mut [ProcessImage]) -> Result<(), MoveError> {
-        Ok(())
-    }
+    fn translate(&mut self, tree: &mut FrozenTree, images: &mut [ProcessImage]) -> Result<(), MoveError>;
     /// Writes into the states where the target finds open files and shared memory.
     fn name_files(&mut self, images: &mut [ProcessImage], objects: &mut [Object]) -> Result<(), MoveError>;
     /// Completes the states after the last look at the memory.
@@ -202,7 +200,7 @@ impl Leaving {
 
         node.complete(&mut images);
         let mut figures = SendFigures { late_pages, ..memory.figures() };
-        let ahead = memory.shared_ahead();
+        let ahead = &memory.shared_ahead;
         let sent = send_images(out, tree, &images, &objects, ahead, &carried, &|| node.goes_on());
         figures.add(sent.map_err(MoveError::failed)?);
         figures.state_us = begun.elapsed().saturating_sub(looking).as_micros() as u64;

@@ -130,8 +130,8 @@ pub struct PreCopy {
     guarded: BTreeMap<i32, [Vec<(u64, u64)>; 2]>,
     /// Memory that several of the processes share.
     shared: SharedSource,
-    /// Objects of the image whose contents the target has.
-    shared_ahead: BTreeSet<ObjectKey>,
+    /// Objects of the image whose contents the target has since the last look.
+    pub shared_ahead: BTreeSet<ObjectKey>,
     /// The target was told before the freeze that the processes stay those that were announced.
     is_settled: bool,
 }
@@ -298,10 +298,7 @@ impl PreCopy {
         let page_streams = self.page_streams.insert(page_streams);
         page_streams.works().map_err(StreamError::from)?;
         let pulse = out.pulse();
-        let mut attend = || {
-            pulse.beat()?;
-            attend()
-        };
+        let mut attend = || pulse.beat().and_then(|()| attend());
         let attend: Attend<'_> = RefCell::new(&mut attend);
         if self.sources.iter().any(|followed| followed.waits) {
             self.round(out, &attend, false)?;
@@ -475,11 +472,6 @@ impl PreCopy {
     /// Inode numbers of the shared anonymous memory that was sent ahead.
     pub fn shared_sent(&self) -> BTreeSet<u64> {
         self.shared.sent()
-    }
-
-    /// Objects of the image whose contents the target has since the last look.
-    pub fn shared_ahead(&self) -> &BTreeSet<ObjectKey> {
-        &self.shared_ahead
     }
 
     /// Ends a round, of which nothing more is told. Returns its number.

@@ -91,9 +91,6 @@ impl Arrivals {
     }
 }
 
-/// Nobody takes the arrivals any more.
-struct Unwanted;
-
 /// Hands on the changes of one process.
 struct ChangeSender<'a> {
     pid: i32,
@@ -126,37 +123,35 @@ impl ChangeSender<'_> {
 
 fn read(mut reader: ImageReader, give: &SyncSender<Result<Arrival, StreamError>>) {
     let mut readers: BTreeMap<i32, RoundReader> = BTreeMap::new();
-    let result = loop {
+    let last = loop {
         match read_next(&mut reader) {
-            Ok(Piece::Image) => break give.send(Ok(Arrival::Image(reader))).map_err(|_| Unwanted),
+            Ok(Piece::Image) => break Ok(Arrival::Image(reader)),
             Ok(Piece::Round(pid)) if readers.len() < MOST_ROUNDS || readers.contains_key(&pid) => {
                 let mut teller = ChangeSender { pid, give, gone: Vec::new() };
                 if shared_memory::is_number(pid)
                     && !readers.contains_key(&pid)
                     && let Err(error) = teller.tell(MemoryChange::Shared(Arc::clone(reader.shared())))
                 {
-                    break give.send(Err(error)).map_err(|_| Unwanted);
+                    break Err(error);
                 }
                 let rounds = readers.entry(pid).or_default();
                 let head = rounds.next(&mut reader, |change| teller.tell(MemoryChange::of(change)));
-                match head.and_then(|head| teller.tell(MemoryChange::End(head))) {
-                    Ok(()) => {}
-                    Err(error) => break give.send(Err(error)).map_err(|_| Unwanted),
+                if let Err(error) = head.and_then(|head| teller.tell(MemoryChange::End(head))) {
+                    break Err(error);
                 }
             }
             Ok(Piece::Round(_)) => {
-                let what = "rounds of too many processes";
-                break give.send(Err(StreamError::Damaged { frame: 0, what })).map_err(|_| Unwanted);
+                break Err(StreamError::Damaged { frame: 0, what: "rounds of too many processes" });
             }
             Ok(whole) => {
                 if give.send(Ok(Arrival::Whole(whole))).is_err() {
-                    break Err(Unwanted);
+                    break Err(io::Error::from(io::ErrorKind::BrokenPipe).into());
                 }
             }
-            Err(error) => break give.send(Err(error)).map_err(|_| Unwanted),
+            Err(error) => break Err(error),
         }
     };
-    if let Err(Unwanted) = result {
+    if give.send(last).is_err() {
         tracing::debug!("nobody takes the rounds any more");
     }
 }

@@ -1,6 +1,6 @@
 //! Places the rounds of pre-copy in the deputies when guests come home. The deputies stay parked meanwhile.
 
-use super::MoveHome;
+use super::{MoveHome, not_arrived};
 use crate::error::MoveError;
 use crate::home::Home;
 use crate::home::moves::{STALL_LIMIT, STEP_LIMIT};
@@ -67,7 +67,7 @@ impl MoveHome {
             && self.move_state.manner.keep_ms > 0
             && !self.move_state.manner.stop
             && !self.move_state.dry_run
-            && home.moves.keeping.has_room();
+            && home.moves.keeping.room.is_there();
         for member in &mut away.members {
             if member.kept_until.take().is_none() {
                 continue;
@@ -160,9 +160,8 @@ impl MoveHome {
     }
 
     fn next_arrival(&self, limit: Duration) -> Result<Arrival, MoveError> {
-        let broken = |error| MoveError::Failed(format!("the image did not arrive: {error}"));
         let lost = || MoveError::Failed("nothing is read in this move".into());
-        self.arrivals.as_ref().ok_or_else(lost)?.next(limit).map_err(broken)
+        self.arrivals.as_ref().ok_or_else(lost)?.next(limit).map_err(not_arrived)
     }
 
     /// Places the last round, which the frozen source sends. Returns the reader at the beginning of the image.

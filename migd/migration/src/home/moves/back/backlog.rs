@@ -25,7 +25,7 @@ impl MoveHome {
         if std::mem::take(&mut home.moves.backlog).is_empty() || self.move_state.dry_run {
             return HomeEvent::Sent;
         }
-        home.moves.limit.commit();
+        home.moves.limit.is_committed = true;
         if let Some(lost) = self.move_state.tell_source(home, &self.host, StepKind::SendBacklog).pop() {
             return lost;
         }

@@ -1,6 +1,6 @@
 //! Gives the processes that come home deputies that are related as they are, and that run their programs.
 
-use super::MoveHome;
+use super::{Frozen, MoveHome};
 use crate::error::MoveError;
 use crate::home::Home;
 use crate::job::deputies::Member;
@@ -68,7 +68,7 @@ impl MoveHome {
         let restored = self.memory.after_forks(of, &mut relative.tracee);
         let carried = maker.passes_on(&relative.carried);
         let known = of_child(&relative.image, ids);
-        self.add_frozen(made.map_err(MoveError::failed)?, known, carried, true);
+        self.frozen.push(Frozen::new(made.map_err(MoveError::failed)?, known, carried, true));
         restored.map_err(MoveError::failed)
     }
 

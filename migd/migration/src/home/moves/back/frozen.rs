@@ -30,6 +30,25 @@ pub struct Frozen {
     pub filled: bool,
 }
 
+impl Frozen {
+    /// `is_new`: the deputy was made just now.
+    pub fn new(tracee: Tracee, image: ProcessImage, carried: Carried, is_new: bool) -> Frozen {
+        Frozen {
+            tracee,
+            image,
+            carried,
+            forked: is_new,
+            is_new,
+            queued: Vec::new(),
+            stopped: false,
+            continued: false,
+            prefill: None,
+            inherited_memory: None,
+            filled: false,
+        }
+    }
+}
+
 /// Parks a deputy again whose guest does not come home after all.
 pub fn park(frozen: Frozen) -> Option<Member> {
     let Frozen { mut tracee, image, carried, forked, queued, filled, .. } = frozen;

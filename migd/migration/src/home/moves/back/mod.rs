@@ -23,7 +23,7 @@ use crate::transfer::target::{Ahead, ImageInput};
 use api::move_options::{Manner, PostCopy};
 use checkpoint::deputy::children;
 use checkpoint::image::ProcessImage;
-use checkpoint::image::stream::StreamReader;
+use checkpoint::image::stream::{StreamError, StreamReader};
 use checkpoint::restore::MovingSockets;
 use checkpoint::tracee::{cpu_usage, goes_on};
 use frozen::{Frozen, park};
@@ -56,7 +56,7 @@ pub fn move_home(
     if way.memory.pages.inbound.intake.is_full() && matches!(way.move_state.why, Some(MoveError::Failed(_))) {
         way.move_state.why = Some(MoveError::failed(NO_ROOM));
     }
-    home.moves.keeping.set_unfit(way.had_kept && way.unfit);
+    home.moves.keeping.unfit = way.had_kept && way.unfit;
     let pulls = outcome == Outcome::Moved && way.pull.is_needed();
     if !pulls {
         way.memory.pages.inbound.end("the move is over");
@@ -296,8 +296,7 @@ impl Phases for MoveHome {
     }
 
     fn abort_source(&mut self, home: &mut Home) {
-        let abort = self.move_state.abort();
-        self.move_state.tell_source(home, &self.host, abort);
+        self.move_state.tell_source(home, &self.host, self.move_state.abort());
     }
 
     fn wait(&mut self, home: &mut Home) -> HomeEvent {
@@ -347,36 +346,18 @@ impl MoveHome {
     }
 
     pub fn parties(&self) -> Parties {
-        let MoveState { epoch, .. } = self.move_state;
-        Parties {
-            epoch,
-            source: Some(self.host.number),
-            target: None,
-            are_frozen: self.move_state.is_frozen(),
-        }
+        let (epoch, are_frozen) = (self.move_state.epoch, self.move_state.is_frozen());
+        Parties { epoch, source: Some(self.host.number), target: None, are_frozen }
     }
 
     /// Fills the deputies with what comes. `None`: the stream broke, and the source will say why.
     fn receive(&mut self, home: &mut Home) -> Option<HomeEvent> {
-        let reader = match self.read_last(home) {
-            Ok(reader) => reader,
-            Err(error) => {
-                self.move_state.explain(error);
-                return None;
-            }
-        };
-        let mut broken = |error: &dyn std::fmt::Display| {
-            self.move_state.explain(MoveError::Failed(format!("the image did not arrive: {error}")));
-            None
-        };
-        let mut stream = match StreamReader::new(reader) {
-            Ok(stream) => stream,
-            Err(error) => return broken(&error),
-        };
-        let mut images = match stream.states() {
-            Ok(images) => images,
-            Err(error) => return broken(&error),
-        };
+        let read = self.read_last(home).and_then(|reader| {
+            let mut stream = StreamReader::new(reader).map_err(not_arrived)?;
+            let images = stream.states().map_err(not_arrived)?;
+            Ok((stream, images))
+        });
+        let (mut stream, mut images) = read.map_err(|error| self.move_state.explain(error)).ok()?;
         // Until the guests were frozen, their closes had to end their locks.
         self.hold = home.job.view.as_ref().map(|view| view.hold());
         home.job.progress(self.move_state.id, "copying", 0, 0);
@@ -396,4 +377,8 @@ impl MoveHome {
         let times = family().map(|(_, image)| (image.pid, Elsewhere::of(image.pid, image))).collect();
         home.job.daemon.send(&control::HomeEvent::UsedElsewhere { times });
     }
+}
+
+fn not_arrived(error: StreamError) -> MoveError {
+    MoveError::Failed(format!("the image did not arrive: {error}"))
 }

@@ -5,7 +5,7 @@ use super::frozen::Frozen;
 use super::pull::Pull;
 use crate::error::MoveError;
 use crate::home::Home;
-use crate::job::deputies::{Carried, Member, is_echo, leaders};
+use crate::job::deputies::{Member, is_echo, leaders};
 use crate::job::no_view;
 use crate::job::record::{self, Record};
 use crate::resources::files::home::mapped::{self, DeputyFiles};
@@ -51,12 +51,11 @@ impl MoveHome {
         let result = self.freeze(images, home);
         self.hear_witnesses(&mut home.job.witnesses);
         let result = result.and_then(|()| {
-            let all = self.frozen.iter_mut().zip(&mut *images);
-            all.into_iter().try_for_each(|(frozen, image)| {
-                directories::enter_directory(&home.job, &mut frozen.tracee, image)
-            })
+            for (frozen, image) in self.frozen.iter_mut().zip(&mut *images) {
+                directories::enter_directory(&home.job, &mut frozen.tracee, image)?;
+            }
+            self.refill(home, images, stream)
         });
-        let result = result.and_then(|()| self.refill(home, images, stream));
         (self.filled, self.unfit) = (result.is_ok(), self.unfit || result.is_err());
         result
     }
@@ -121,29 +120,9 @@ impl MoveHome {
         let Member { deputy, image, carried, forked, continued, .. } = member;
         let pid = deputy.pid();
         let (tracee, queued) = deputy.freeze().inspect_err(|_| self.host.kill_guest(Some(pid)))?;
-        self.add_frozen(tracee, image, carried, false);
-        if let Some(frozen) = self.frozen.last_mut() {
-            (frozen.queued, frozen.forked) = (queued, forked);
-            (frozen.stopped, frozen.continued) = (stopped, continued);
-        }
+        let frozen = Frozen::new(tracee, image, carried, false);
+        self.frozen.push(Frozen { queued, forked, stopped, continued, ..frozen });
         Ok(())
-    }
-
-    /// Adds a frozen deputy. `is_new`: it was made just now.
-    pub fn add_frozen(&mut self, tracee: Tracee, image: ProcessImage, carried: Carried, is_new: bool) {
-        self.frozen.push(Frozen {
-            tracee,
-            image,
-            carried,
-            forked: is_new,
-            is_new,
-            queued: Vec::new(),
-            stopped: false,
-            continued: false,
-            prefill: None,
-            inherited_memory: None,
-            filled: false,
-        });
     }
 
     fn refill(
@@ -188,10 +167,7 @@ impl MoveHome {
             }
             let late = (&mut self.pull, &self.memory.pages);
             let takes_locks = self.takes_locks;
-            // The images of a checkpoint have the masks of the host.
-            let has_affinities = !takes_locks;
-            let mut files =
-                Files { parent, makers: &mut makers, sockets: &sockets, late, takes_locks, has_affinities };
+            let mut files = Files { parent, makers: &mut makers, sockets: &sockets, late, takes_locks };
             let then = refill(home, frozen, image, &self.family, &mut files, stream)?;
             next = in_order(then, who, images.len())?;
         }
@@ -245,7 +221,6 @@ struct Files<'a, 'b> {
     late: (&'a mut Pull, &'a Pages),
     /// See [`MoveHome::takes_locks`].
     takes_locks: bool,
-    has_affinities: bool,
 }
 
 /// Makes the open files that come along.
@@ -369,7 +344,8 @@ fn refill(
         place_vdso: *forked,
         copies_vdso: *forked,
         limits,
-        affinity: files.has_affinities,
+        // The images of a checkpoint have the masks of the host.
+        affinity: !files.takes_locks,
         misc: *forked,
         pdeathsig: *forked && image.ppid != 0,
         ..RebuildOptions::deputy()
