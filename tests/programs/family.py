@@ -1,6 +1,6 @@
 """Makes a tree with one of everything, says that it is `ready`, waits for `go`, and looks whether all
 is as it was. What differs is printed."""
-import os, signal, socket, struct, sys, time
+import os, signal, time
 def wait_for(name):
     while not os.path.exists(name):
         time.sleep(0.01)

@@ -4,7 +4,7 @@ import hashlib, os, random, shutil, stat, sys
 ROOT, STEPS = sys.argv[1], int(sys.argv[2])
 shutil.rmtree(ROOT, ignore_errors=True)
 os.mkdir(ROOT)
-dice = random.Random(int(sys.argv[3]) if sys.argv[3:] else 5)
+dice = random.Random(5)
 folders = [ROOT] + [f"{ROOT}/{n}" for n in range(4)]
 for folder in folders[1:]:
     os.mkdir(folder)

@@ -1,6 +1,5 @@
 //! Runs a program unmoved, and then moved at random moments. The results must have the same bytes.
 
-use std::io::Write;
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::process::Command;
@@ -302,7 +301,7 @@ fn one_run(place: &mut dyn Place, moves: u64, moments: &mut Moments, outcome: &m
 }
 
 impl Outcome {
-    /// Prints a line for the reader of the test's output, and adds one to the table if `PROGRAMS_TABLE` names a file.
+    /// Prints a line for the reader of the test's output.
     fn report(&self, program: &Program, took: Duration, seed: u64) {
         let Outcome { moves, refusals, runs, unmoved, .. } = self;
         let reason = |text: &String| {
@@ -316,11 +315,5 @@ impl Outcome {
             unmoved.as_secs_f64(),
             refusals.len(),
         );
-        if let Some(path) = std::env::var_os("PROGRAMS_TABLE")
-            && let Ok(mut file) = std::fs::File::options().create(true).append(true).open(path)
-        {
-            // If this fails, the line above has been printed all the same.
-            let _ = writeln!(file, "{}\t{moves}\t{runs}\t{}\t{why}", program.name, refusals.len());
-        }
     }
 }

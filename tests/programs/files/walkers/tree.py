@@ -1,4 +1,4 @@
-import os, subprocess
+import os
 for a in range(12):
     for b in range(12):
         folder = "w/%02d a long name for a folder/%02d another one, longer still" % (a, b)

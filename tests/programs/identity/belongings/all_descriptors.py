@@ -1,4 +1,4 @@
-import fcntl, os, resource, time
+import os, resource
 resource.setrlimit(resource.RLIMIT_NOFILE, (1500, resource.getrlimit(resource.RLIMIT_NOFILE)[1]))
 os.mkdir("/srv/many")
 files = {}

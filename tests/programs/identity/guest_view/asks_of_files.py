@@ -1,4 +1,4 @@
-import ctypes, os, stat, sys, time
+import ctypes, os, stat, time
 libc = ctypes.CDLL(None, use_errno=True)
 def fallocate(mode):
     if libc.fallocate(data, mode, ctypes.c_long(4096), ctypes.c_long(4096)): return os.strerror(ctypes.get_errno())

@@ -1,11 +1,11 @@
-"""deeds.py ROUNDS DOER SEER [NAMES]: a process on the node DOER does something and says so, and one on the node SEER at once looks.
+"""deeds.py ROUNDS DOER SEER: a process on the node DOER does something and says so, and one on the node SEER at once looks.
 
 Prints the name of each deed whose effect was missing, and how often. A node `-` is no move. The working directory has to be empty.
 The word is a byte in a pipe, or a signal if BY_SIGNAL is set.
 """
 import ctypes, fcntl, mmap, os, signal, socket, subprocess, sys
 
-rounds, nodes, wanted = int(sys.argv[1]), sys.argv[2:4], sys.argv[4:]
+rounds, nodes = int(sys.argv[1]), sys.argv[2:4]
 libc = ctypes.CDLL(None)
 NOW = fcntl.LOCK_EX | fcntl.LOCK_NB
 IN_CLOSE_WRITE = 8
@@ -78,7 +78,7 @@ DEEDS = {
     "port": (port, port, str),
     "abstract": (abstract, abstract, str),
 }
-trials = [(str(number), kind) for number, kind in enumerate(rounds * (wanted or [*DEEDS]))]
+trials = [(str(number), kind) for number, kind in enumerate(rounds * [*DEEDS])]
 
 
 def see():

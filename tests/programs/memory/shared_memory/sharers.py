@@ -1,5 +1,5 @@
 # A parent and two children share memory of every kind; see tests/tests/labs/memory/shared_memory.rs.
-import fcntl, hashlib, mmap, os, struct, sys, time
+import fcntl, hashlib, mmap, os, struct, time
 
 F_ADD_SEALS, F_GET_SEALS, SHRINK, GROW, WRITE, FUTURE = 1033, 1034, 2, 4, 8, 16
 SIZE = 1 << 20

@@ -1,4 +1,4 @@
-import os, resource, subprocess, sys, time
+import subprocess, sys
 child = subprocess.Popen([sys.executable, '-c', '''
 import os, resource, time
 resource.setrlimit(resource.RLIMIT_CORE, (1234, 5678))

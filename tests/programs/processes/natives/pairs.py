@@ -1,10 +1,7 @@
-import array, asyncio, fcntl, os, socket, sys, time
+import asyncio
 S = socket
 old = S.socketpair()
 old[0].send(b"from home")
-def wait(name):
-    open("/srv/jobs/" + name, "w").close()
-    while not os.path.exists("/srv/jobs/" + name + ".on"): time.sleep(0.01)
 wait("first")
 new = S.socketpair(S.AF_UNIX, S.SOCK_SEQPACKET)
 new[0].send(b"one"); new[0].send(b"two"); new[0].setblocking(False)

@@ -1,8 +1,8 @@
 // A parent whose children are killed from outside, as by a user or for lack of memory. It replaces each one.
 //
 // Children named "casualty" may be killed at any moment. The parent and the other children must never notice more than such an
-// end. Usage: casualties [KINDS], beside a copy of sleep(1) of that name, until the file `end` is there.
-// The file `killed` lists PIDs whose ends must come. KINDS has the letters of `work`.
+// end. The program runs beside a copy of sleep(1) of that name, until the file `end` is there.
+// The file `killed` lists PIDs whose ends must come.
 #define _GNU_SOURCE
 #include <errno.h>
 #include <fcntl.h>
@@ -96,8 +96,8 @@ static int bury(int options) {
     return slot;
 }
 
-int main(int count, char **words) {
-    const char *kinds = count > 1 ? words[1] : "ptxgzslkfve";
+int main(void) {
+    const char *kinds = "ptxgzslkfve";
     int buried = 0;
     shared = mmap(0, CHILDREN * sizeof *shared, PROT_READ | PROT_WRITE, MAP_SHARED | MAP_ANONYMOUS, -1, 0);
     close(creat("lock", 0666));

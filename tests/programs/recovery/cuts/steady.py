@@ -1,4 +1,4 @@
-import hashlib, os, random, signal, time
+import os, random, signal, time
 SIZE, PAGE = 24 << 20, 4096
 signals = [0]
 def count(*_):

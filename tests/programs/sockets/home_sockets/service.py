@@ -1,4 +1,4 @@
-import select, shutil, stat, subprocess
+import select, shutil, subprocess
 def facts():
     with socket.socket(fileno=os.dup(1)) as one:
         return one.type, one.family, one.getsockname(), one.getpeername(), os.fstat(1)[:3], os.isatty(1), select.select([0], [1], [])

@@ -150,10 +150,8 @@ fn leaves_the_same(program: &str, does: Does, command: &str) {
 }
 
 fn first_difference(one: &str, other: &str) -> String {
-    let pairs = one.lines().zip(other.lines()).enumerate();
-    let different =
-        pairs.filter(|(_, (one, other))| one != other).map(|(at, pair)| format!("line {at}: {pair:?}"));
-    different.take(1).next().unwrap_or_else(|| "one is longer".into())
+    let different = one.lines().zip(other.lines()).enumerate().find(|(_, (one, other))| one != other);
+    different.map_or("one is longer".into(), |(at, pair)| format!("line {at}: {pair:?}"))
 }
 
 macro_rules! programs {

@@ -73,11 +73,7 @@ fn who_has_used_all_descriptors_moves() {
     let mut input = std::fs::OpenOptions::new().write(true).open(lab.srv("node1", "feed")).expect("a pipe");
     let mut look = |times: usize| {
         std::io::Write::write_all(&mut input, b"x").expect("it reads");
-        wait_for("it to look at its files", || {
-            let said = std::fs::read_to_string(lab.srv("node1", "said")).ok()?;
-            assert!(!said.contains("wrong"), "{said}");
-            (said.matches("looked").count() == times).then_some(())
-        });
+        has_said(&lab, &"looked\n".repeat(times));
     };
     has_said(&lab, "ready");
     for (round, how) in ["", "--post-copy"].into_iter().enumerate() {

@@ -28,12 +28,6 @@ fn files_below_the_longest_path_stay_open() {
 fn a_family_may_have_more_descriptors_than_its_host_and_full_pipes() {
     let lab = still_lab!(3);
     lab.sh("node2", "prlimit --nofile=1024:1024 --pid $(pgrep -ox migd)").ok();
-    assert_eq!(
-        toured(
-            &lab,
-            include_str!("../../../programs/identity/tight_limits/many_descriptors.py"),
-            &["node2", "node3", "node1"]
-        ),
-        "{8} {1}\n"
-    );
+    let program = include_str!("../../../programs/identity/tight_limits/many_descriptors.py");
+    assert_eq!(toured(&lab, program, &["node2", "node3", "node1"]), "{8} {1}\n");
 }

@@ -1,5 +1,6 @@
 //! Tests processes that a job makes while it is away: they run there, go home with it, and are seen and reached from home.
 
+use crate::steps::{self, WAIT};
 use std::fs;
 use systest::lab::{Lab, Running, wait_for, wait_until};
 
@@ -72,15 +73,15 @@ const PAIRS: &str = include_str!("../../../programs/processes/natives/pairs.py")
 #[test]
 fn pairs_of_sockets_go_along() {
     let lab = still_lab!(3);
-    lab.put("jobs/pairs.py", PAIRS);
+    lab.put("jobs/pairs.py", format!("{WAIT}{PAIRS}"));
     let running = lab.start_job("away", "cd /srv/jobs && mosrun -J away python3 pairs.py; echo status $?");
     for (name, to) in [("first", "node2"), ("second", "home"), ("third", "node2"), ("fourth", "node3")] {
-        lab.await_file(&format!("jobs/{name}"));
+        steps::await_step(&lab, name);
         if name == "second" {
             assert!(is_away(&lab), "it came home: {:?}", lab.job("node1", "away"));
         }
         lab.migrate("away", to);
-        lab.put(&format!("jobs/{name}.on"), b"");
+        steps::go_on(&lab, name);
     }
     let wanted =
         "A\nSECOND\nTHIRD\nFOURTH\nb'from home' b'one' b'two' b'last words' b''\nwould wait\n7\nstatus 0\n";
@@ -196,9 +197,9 @@ wait("1"); os.mkdir("new"); subprocess.run(["new/../whoever", "-u"])
 "#;
     let lab = still_lab!(3);
     lab.sh("node1", "install -m 4755 /usr/bin/id /srv/jobs/whoever").ok();
-    let running = crate::steps::start(&lab, CLIMBS);
+    let running = steps::start(&lab, CLIMBS);
     let _renames = lab.start("node3", "cd /tmp; : >a; perl -e 'rename a, b and rename b, a while 1'");
-    crate::steps::tour(&lab, &["node2", "node3"]);
+    steps::tour(&lab, &["node2", "node3"]);
     assert_eq!(running.end().ok(), "0\n");
 }
 

@@ -104,7 +104,6 @@ fn a_job_moves_although_an_orphan_of_it_ends_just_before_the_freeze() {
         let lab = still_lab!(3);
         let running = start(&lab, ORPHAN);
         tour(&lab, &["node2"]);
-        go_on(&lab, "0");
         await_step(&lab, "orphan");
         lab.until("node1", "[ $(pgrep -cx python3) = 2 ]");
         // After a move, the sandbox's PID 1 reports the orphan's end, unless it is stopped.
