@@ -23,7 +23,8 @@
 //! in the hold loop, where [`recover`](super::recover) finds it.
 
 use super::tasks::backoff::Backoff;
-use super::{Stub, Tracee, TraceeError, tasks};
+use super::{Stub, Tracee, TraceeError, failed, tasks};
+use crate::bytes::u64_at;
 use crate::patches::stub::{self, NOT_RUN, RECORD_LEN};
 use linux::ptrace::{self, Stop};
 use nix::errno::Errno;
@@ -89,9 +90,7 @@ impl Call {
     /// before the call is made.
     pub fn string(mut self, arg: usize, text: &[u8]) -> Call {
         self.unfit |= text.contains(&0);
-        let mut bytes = text.to_vec();
-        bytes.push(0);
-        self.input(arg, &bytes)
+        self.input(arg, &[text, &[0]].concat())
     }
 
     /// Argument `arg` points to `len` zeros, which come back as an answer of the [`Reply`].
@@ -270,20 +269,22 @@ impl Tracee {
     /// replies are in the order of `jobs`.
     pub fn batch_each(&mut self, jobs: &[(usize, &[Call])]) -> Result<Vec<Vec<Reply>>, TraceeError> {
         let mut progress = Progress::new(jobs);
-        while let Some(started) = self.begin_round(jobs, &mut progress)? {
-            self.end_round(started, jobs, &mut progress)?;
+        while let Some(mut started) = self.begin_round(jobs, &mut progress)? {
+            self.await_done(&mut started);
+            self.interrupt_all(&mut started);
+            self.take_replies(started, jobs, &mut progress)?;
         }
         Ok(progress.replies)
     }
 
     /// Starts as many calls as fit into a round. `None` if there are none left. An error in between is reported by
-    /// [`Tracee::end_round`].
+    /// [`Tracee::take_replies`].
     fn begin_round(
         &mut self,
         jobs: &[(usize, &[Call])],
         progress: &mut Progress,
     ) -> Result<Option<Started>, TraceeError> {
-        let stub = self.stub.ok_or(TraceeError::Unfit { pid: self.pid, what: "there is no stub in it" })?;
+        let stub = self.require_stub()?;
         while progress.job < jobs.len() {
             let round = self.lay_out(stub, jobs, progress)?;
             if !round.slices.is_empty() {
@@ -291,18 +292,6 @@ impl Tracee {
             }
         }
         Ok(None)
-    }
-
-    /// Waits for the calls of a round, and takes the replies.
-    fn end_round(
-        &mut self,
-        mut started: Started,
-        jobs: &[(usize, &[Call])],
-        progress: &mut Progress,
-    ) -> Result<(), TraceeError> {
-        self.await_done(&mut started);
-        self.interrupt_all(&mut started);
-        self.take_replies(started, jobs, progress)
     }
 
     fn take_replies(
@@ -339,11 +328,8 @@ impl Tracee {
         replies: &[Vec<Reply>],
     ) -> Result<(), TraceeError> {
         for ((i, calls), replies) in jobs.iter().zip(replies) {
-            let failed =
-                calls.iter().zip(replies).find(|(call, reply)| call.is_must() && reply.errno().is_some());
-            if let Some((call, reply)) = failed
-                && let Some(errno) = reply.errno()
-            {
+            let mut musts = calls.iter().zip(replies).filter(|(call, _)| call.is_must());
+            if let Some((call, errno)) = musts.find_map(|(call, reply)| Some((call, reply.errno()?))) {
                 return Err(TraceeError::Inside { operation: call.operation, tid: self.tid(*i), errno });
             }
         }
@@ -432,8 +418,8 @@ impl Tracee {
         regs.set_r12(slice.count as u64);
         regs.set_r13(at + stub::BATCH + slot as u64 * 8);
         let tid = self.tid(i);
-        ptrace::set_regs(tid, &regs).map_err(|e| TraceeError::kernel("setting registers", tid, e))?;
-        ptrace::cont(tid, 0).map_err(|e| TraceeError::kernel("PTRACE_CONT", tid, e))
+        ptrace::set_regs(tid, &regs).map_err(failed("setting registers", tid))?;
+        ptrace::cont(tid, 0).map_err(failed("PTRACE_CONT", tid))
     }
 
     /// Waits until all threads are through with their calls, or one fails.
@@ -463,15 +449,13 @@ impl Tracee {
             // are through are asked too, as new threads do not tell which slot is whose.
             for &(_, thread) in going.iter().take_while(|_| !backoff.is_eager()) {
                 let tid = self.tid(thread);
-                if let Some(stop) =
-                    ptrace::wait(tid, false).map_err(|e| TraceeError::kernel("waitpid", tid, e))?
-                {
+                if let Some(stop) = ptrace::wait(tid, false).map_err(failed("waitpid", tid))? {
                     self.pass(thread, stop, stops)?;
                 }
             }
             backoff.pause();
             if Instant::now() > deadline {
-                let run = self.count_run(round)?;
+                let run = self.results(round, round.len())?.iter().filter(|&&value| value != NOT_RUN).count();
                 if run == run_by_then {
                     return Err(TraceeError::Runaway { tid: self.tid(first), nr: -1, stops: *stops });
                 }
@@ -484,7 +468,7 @@ impl Tracee {
     pub(super) fn interrupt_all(&mut self, started: &mut Started) {
         for &(_, thread) in &started.going {
             let tid = self.tid(thread);
-            let asked = ptrace::interrupt(tid).map_err(|e| TraceeError::kernel("PTRACE_INTERRUPT", tid, e));
+            let asked = ptrace::interrupt(tid).map_err(failed("PTRACE_INTERRUPT", tid));
             if started.result.is_ok() {
                 started.result = asked;
             }
@@ -531,7 +515,7 @@ impl Tracee {
         let is_told = !self.leads_others(tid);
         let (mut backoff, mut looks) = (Backoff::default(), 0u32);
         loop {
-            match ptrace::wait(tid, is_told).map_err(|e| TraceeError::kernel("waitpid", tid, e))? {
+            match ptrace::wait(tid, is_told).map_err(failed("waitpid", tid))? {
                 Some(stop) => return Ok(stop),
                 None if is_told => {}
                 None => {
@@ -559,7 +543,7 @@ impl Tracee {
             // All other signals are blocked: the stop is an event, or a fault that will come again.
             _ => {}
         }
-        ptrace::cont(tid, 0).map_err(|e| TraceeError::kernel("PTRACE_CONT", tid, e))
+        ptrace::cont(tid, 0).map_err(failed("PTRACE_CONT", tid))
     }
 
     /// Reads the replies of a round. `true` if its last job has failed and has calls left.
@@ -569,8 +553,7 @@ impl Tracee {
         jobs: &[(usize, &[Call])],
         replies: &mut [Vec<Reply>],
     ) -> Result<bool, TraceeError> {
-        let mut records = vec![0; round.records.len() - stub::DONE_LEN];
-        self.read_mem(round.stub.at + stub::RECORDS, &mut records)?;
+        let results = self.results(round, round.len())?;
         let mut arguments = vec![0; if round.has_answers { round.arguments.len() } else { 0 }];
         self.read_mem(round.stub.at + stub::ARGUMENTS, &mut arguments)?;
         let mut at = 0;
@@ -578,8 +561,7 @@ impl Tracee {
         for slice in &round.slices {
             let calls = &jobs[slice.job].1[slice.first..slice.first + slice.count];
             stopped = false;
-            for (call, n) in calls.iter().zip(slice.record..) {
-                let value = result_of(&records[n * RECORD_LEN..]);
+            for (call, &value) in calls.iter().zip(&results[slice.record..]) {
                 let mut answers = Vec::new();
                 for pointed in &call.pointed {
                     if pointed.answer {
@@ -602,19 +584,12 @@ impl Tracee {
     pub(super) fn results(&self, round: &Round, count: usize) -> Result<Vec<i64>, TraceeError> {
         let mut records = vec![0; count * RECORD_LEN];
         self.read_mem(round.stub.at + stub::RECORDS, &mut records)?;
-        Ok(records.chunks_exact(RECORD_LEN).map(result_of).collect())
-    }
-
-    fn count_run(&self, round: &Round) -> Result<usize, TraceeError> {
-        let mut records = vec![0; round.records.len() - stub::DONE_LEN];
-        self.read_mem(round.stub.at + stub::RECORDS, &mut records)?;
-        Ok(records.chunks_exact(RECORD_LEN).filter(|record| result_of(record) != NOT_RUN).count())
+        // A call's result is the last word of its record.
+        Ok(records.chunks_exact(RECORD_LEN).map(|record| u64_at(record, RECORD_LEN - 8) as i64).collect())
     }
 
     fn first_not_run(&self, round: &Round, jobs: &[(usize, &[Call])]) -> Option<i64> {
-        let mut records = vec![0; round.records.len() - stub::DONE_LEN];
-        self.read_mem(round.stub.at + stub::RECORDS, &mut records).ok()?;
-        let n = records.chunks_exact(RECORD_LEN).position(|record| result_of(record) == NOT_RUN)?;
+        let n = self.results(round, round.len()).ok()?.iter().position(|&value| value == NOT_RUN)?;
         let slice = round.slices.iter().rfind(|slice| slice.record <= n)?;
         jobs[slice.job].1.get(slice.first + n - slice.record).map(|call| call.nr)
     }
@@ -624,6 +599,11 @@ impl Round {
     pub(super) fn new(stub: Stub) -> Round {
         let records = vec![0; stub::DONE_LEN];
         Round { stub, slices: Vec::new(), records, arguments: Vec::new(), has_answers: false }
+    }
+
+    /// Number of the records.
+    fn len(&self) -> usize {
+        (self.records.len() - stub::DONE_LEN) / RECORD_LEN
     }
 
     /// Marks a slot that has no calls as done.
@@ -654,9 +634,4 @@ impl Round {
             self.records.extend_from_slice(&word.to_le_bytes());
         }
     }
-}
-
-/// The result of a call, which is the last word of its record.
-fn result_of(record: &[u8]) -> i64 {
-    i64::from_le_bytes(record[RECORD_LEN - 8..RECORD_LEN].try_into().expect("eight bytes"))
 }

@@ -78,3 +78,8 @@ impl TraceeError {
         }
     }
 }
+
+/// [`TraceeError::kernel`] for `map_err`.
+pub(super) fn failed(operation: &'static str, tid: i32) -> impl FnOnce(Errno) -> TraceeError {
+    move |errno| TraceeError::kernel(operation, tid, errno)
+}

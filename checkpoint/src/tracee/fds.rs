@@ -157,8 +157,7 @@ impl Channel {
             .must_all(0, &[Call::must("making sockets", libc::SYS_socketpair, arguments).output(3, 8)])?;
         let (ends, _) = made[0].answer(0).as_chunks::<4>();
         let [inside, other] = [ends[0], ends[1]].map(i32::from_le_bytes);
-        let ours = copy_of(pid, other);
-        match ours {
+        match copy_of(pid, other) {
             Ok(ours) => Ok((Channel { ours, inside }, other)),
             Err(errno) => {
                 tracee.must_all(0, &[inside, other].map(close))?;
@@ -225,15 +224,10 @@ impl Channel {
         // struct cmsghdr: len, level, type, then the descriptors.
         let mut cmsg = vec![0; length];
         tracee.read_mem(control, &mut cmsg)?;
-        let words: Vec<i32> = cmsg
-            .chunks_exact(4)
-            .map(|word| i32::from_le_bytes(word.try_into().expect("four bytes")))
-            .collect();
+        let words: Vec<i32> = cmsg.as_chunks().0.iter().copied().map(i32::from_le_bytes).collect();
         if words[0] as usize != CMSGHDR + 4 * count || words[2..4] != [libc::SOL_SOCKET, libc::SCM_RIGHTS] {
-            return Err(TraceeError::Unfit {
-                pid,
-                what: "it did not receive its descriptors (too many open files?)",
-            });
+            let what = "it did not receive its descriptors (too many open files?)";
+            return Err(TraceeError::Unfit { pid, what });
         }
         Ok(words[4..4 + count].to_vec())
     }

@@ -2,7 +2,9 @@
 
 use super::tasks::{self, Seized, take_ends_beside};
 use super::vdso::Vdso;
-use super::{MAX_THREADS, Seizing, Thread, Tracee, TraceeError, Turn, goes_on, is_in_exec, pass_end_on};
+use super::{
+    MAX_THREADS, Seizing, Thread, Tracee, TraceeError, Turn, failed, goes_on, is_in_exec, pass_end_on,
+};
 use linux::ptrace;
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
@@ -86,7 +88,7 @@ impl Tracee {
         let mut vdso = None;
         for _ in 0..FREEZE_ROUNDS {
             let fresh = tasks::unseized(pid, &seized, self.threads.len() == seized.len())?;
-            if fresh.is_empty() && !self.threads.iter().any(|thread| thread.found.tid == pid) {
+            if fresh.is_empty() && self.index_of(pid).is_none() {
                 return Err(TraceeError::Died { tid: pid });
             }
             if fresh.is_empty() {
@@ -101,7 +103,7 @@ impl Tracee {
             let (seizing, mut done) = (Seizing::begin(), 0);
             let mut interrupt = |asked: &[i32]| {
                 for &tid in &asked[std::mem::replace(&mut done, asked.len())..] {
-                    ptrace::interrupt(tid).map_err(|e| TraceeError::kernel("PTRACE_INTERRUPT", tid, e))?;
+                    ptrace::interrupt(tid).map_err(failed("PTRACE_INTERRUPT", tid))?;
                     interrupted(Turn::Stops(tid));
                 }
                 Ok(())

@@ -3,13 +3,13 @@
 use super::restart::{self, ERESTARTNOINTR};
 use super::stops::is_continued;
 use super::tasks::backoff::Backoff;
-use super::{MAX_THREADS, STOP_LIMIT, Stub, Tracee, TraceeError, tasks};
+use super::{MAX_THREADS, STOP_LIMIT, Stub, Tracee, TraceeError, failed, tasks};
 use crate::patches::stub::{self, Journal, Phase};
 use crate::patches::trampoline;
 use linux::kcmp;
 use linux::ptrace::{self, Regs, Stop};
 use nix::errno::Errno;
-use std::hash::{BuildHasher, Hasher, RandomState};
+use std::hash::{BuildHasher, RandomState};
 use std::sync::LazyLock;
 use std::time::{Duration, Instant};
 
@@ -24,7 +24,7 @@ const HIGHEST: u64 = 0x7fff_f000_0000;
 
 /// Lets a thread run to its next stop, at a system call at the latest. `leads`: see [`Tracee::leads_others`].
 pub(super) fn next_stop(tid: i32, leads: bool) -> Result<Option<Stop>, TraceeError> {
-    ptrace::cont_to_syscall(tid, 0).map_err(|e| TraceeError::kernel("PTRACE_SYSCALL", tid, e))?;
+    ptrace::cont_to_syscall(tid, 0).map_err(failed("PTRACE_SYSCALL", tid))?;
     await_stop(tid, leads)
 }
 
@@ -35,7 +35,7 @@ fn await_stop(tid: i32, leads: bool) -> Result<Option<Stop>, TraceeError> {
         if leads {
             ptrace::await_any();
         }
-        match ptrace::wait_own(tid, !leads).map_err(|e| TraceeError::kernel("waitpid", tid, e))? {
+        match ptrace::wait_own(tid, !leads).map_err(failed("waitpid", tid))? {
             None if !backoff.is_eager() && tasks::is_zombie(tid) => return Err(TraceeError::Died { tid }),
             None => backoff.pause(),
             stop => return Ok(stop),
@@ -49,6 +49,10 @@ impl Tracee {
     pub(super) fn leads_others(&self, tid: i32) -> bool {
         // Beside threads that run, even the leader's number may change hands.
         self.is_part || self.threads.len() > 1 && tid == self.process()
+    }
+
+    pub(super) fn require_stub(&self) -> Result<Stub, TraceeError> {
+        self.stub.ok_or(TraceeError::Unfit { pid: self.pid, what: "there is no stub in it" })
     }
 
     /// Length of the scratch area, bytes.
@@ -140,10 +144,9 @@ impl Tracee {
     /// Runs one system call in thread `i`, from the stub. Returns the kernel's raw result (a negative errno on
     /// failure).
     pub fn syscall(&mut self, i: usize, nr: libc::c_long, args: [u64; 6]) -> Result<i64, TraceeError> {
-        let Some(stub) = self.stub else {
-            return Err(TraceeError::Unfit { pid: self.pid, what: "there is no stub in it" });
-        };
-        self.call_at(i, stub.at + stub::CODE_SYSCALL, nr, args)
+        let stub = self.require_stub()?;
+        self.prepare_call(i, stub.at + stub::CODE_SYSCALL, nr, args)?;
+        self.run_to_exit(self.tid(i), nr, false)
     }
 
     /// Like [`Tracee::syscall`], but a negative result is an error that names `operation`.
@@ -156,11 +159,8 @@ impl Tracee {
     ) -> Result<i64, TraceeError> {
         let got = self.syscall(i, nr, args)?;
         if (-4095..0).contains(&got) {
-            return Err(TraceeError::Inside {
-                operation,
-                tid: self.tid(i),
-                errno: Errno::from_raw(-got as i32),
-            });
+            let errno = Errno::from_raw(-got as i32);
+            return Err(TraceeError::Inside { operation, tid: self.tid(i), errno });
         }
         Ok(got)
     }
@@ -168,9 +168,7 @@ impl Tracee {
     /// Runs a call that waits, with an interrupt pending that ends the wait at once. The call's result, and what the
     /// kernel keeps of it for the task, are those of a call that a stop has interrupted.
     pub fn interrupted_call(&mut self, i: usize, nr: i64, args: [u64; 6]) -> Result<i64, TraceeError> {
-        let Some(stub) = self.stub else {
-            return Err(TraceeError::Unfit { pid: self.pid, what: "there is no stub in it" });
-        };
+        let stub = self.require_stub()?;
         self.prepare_call(i, stub.at + stub::CODE_SYSCALL, nr, args)?;
         self.run_to_exit(self.tid(i), nr, true)
     }
@@ -182,18 +180,17 @@ impl Tracee {
         threads: &[usize],
         meanwhile: &mut dyn FnMut(),
     ) -> Result<Vec<i64>, TraceeError> {
-        let Some(stub) = self.stub else {
-            return Err(TraceeError::Unfit { pid: self.pid, what: "there is no stub in it" });
-        };
+        let stub = self.require_stub()?;
         let nr = libc::SYS_restart_syscall;
         for &i in threads {
             self.prepare_call(i, stub.at + stub::CODE_SYSCALL, nr, [0; 6])?;
-            self.run_to_entry(self.tid(i), nr)?;
+            let tid = self.tid(i);
+            ptrace::cont_to_syscall(tid, 0).map_err(failed("PTRACE_SYSCALL", tid))?;
+            self.await_syscall_stop(tid, nr)?;
         }
-        let at = |operation, tid| move |errno| TraceeError::kernel(operation, tid, errno);
         for &i in threads {
             let tid = self.tid(i);
-            ptrace::cont_to_syscall(tid, 0).map_err(at("PTRACE_SYSCALL", tid))?;
+            ptrace::cont_to_syscall(tid, 0).map_err(failed("PTRACE_SYSCALL", tid))?;
         }
         for &i in threads {
             await_sleep(self.tid(i));
@@ -202,20 +199,15 @@ impl Tracee {
         let mut results = Vec::with_capacity(threads.len());
         for &i in threads {
             let tid = self.tid(i);
-            ptrace::interrupt(tid).map_err(at("PTRACE_INTERRUPT", tid))?;
+            ptrace::interrupt(tid).map_err(failed("PTRACE_INTERRUPT", tid))?;
             results.push(self.await_exit(tid, nr)?);
         }
         Ok(results)
     }
 
-    fn run_to_entry(&mut self, tid: i32, nr: i64) -> Result<(), TraceeError> {
-        ptrace::cont_to_syscall(tid, 0).map_err(|e| TraceeError::kernel("PTRACE_SYSCALL", tid, e))?;
-        self.await_syscall_stop(tid, nr)
-    }
-
     pub(super) fn await_exit(&mut self, tid: i32, nr: i64) -> Result<i64, TraceeError> {
         self.await_syscall_stop(tid, nr)?;
-        let regs = ptrace::regs(tid).map_err(|e| TraceeError::kernel("reading registers", tid, e))?;
+        let regs = ptrace::regs(tid).map_err(failed("reading registers", tid))?;
         Ok(regs.rax() as i64)
     }
 
@@ -228,20 +220,9 @@ impl Tracee {
                 Some(Stop::Signal(signal)) if i32::from(signal) == libc::SIGSTOP => self.stop_owed = true,
                 _ => {}
             }
-            ptrace::cont_to_syscall(tid, 0).map_err(|e| TraceeError::kernel("PTRACE_SYSCALL", tid, e))?;
+            ptrace::cont_to_syscall(tid, 0).map_err(failed("PTRACE_SYSCALL", tid))?;
         }
         Err(TraceeError::Runaway { tid, nr, stops: MAX_STOPS })
-    }
-
-    pub(super) fn call_at(
-        &mut self,
-        i: usize,
-        at: u64,
-        nr: libc::c_long,
-        args: [u64; 6],
-    ) -> Result<i64, TraceeError> {
-        self.prepare_call(i, at, nr, args)?;
-        self.run_to_exit(self.tid(i), nr, false)
     }
 
     /// Sets the registers of thread 0 for a call at a site.
@@ -265,7 +246,7 @@ impl Tracee {
         set_call(&mut regs, room, nr, args);
         self.threads[0].touched = true;
         // Signals are blocked only when the thread is on the way that unblocks them.
-        ptrace::set_regs(tid, &regs).map_err(|errno| TraceeError::kernel("setting registers", tid, errno))?;
+        ptrace::set_regs(tid, &regs).map_err(failed("setting registers", tid))?;
         self.injection_regs(0).map(drop)
     }
 
@@ -290,7 +271,7 @@ impl Tracee {
         let mut regs = self.injection_regs(i)?;
         let tid = self.tid(i);
         set_call(&mut regs, at, nr, args);
-        ptrace::set_regs(tid, &regs).map_err(|e| TraceeError::kernel("setting registers", tid, e))
+        ptrace::set_regs(tid, &regs).map_err(failed("setting registers", tid))
     }
 
     /// Registers to run stub code with in thread `i`. The thread counts as changed from here on, and all its signals
@@ -319,11 +300,10 @@ impl Tracee {
     pub(super) fn stand_as_found(&mut self, i: usize) -> Result<(), TraceeError> {
         let thread = &mut self.threads[i];
         let tid = thread.found.tid;
-        let at = |operation| move |errno| TraceeError::kernel(operation, tid, errno);
         // The mask comes first, while the thread is still on its way back.
-        ptrace::set_sigmask(tid, thread.found.sigmask).map_err(at("setting the signal mask"))?;
+        ptrace::set_sigmask(tid, thread.found.sigmask).map_err(failed("setting the signal mask", tid))?;
         thread.masked = false;
-        ptrace::set_regs(tid, &thread.found.regs).map_err(at("setting registers"))
+        ptrace::set_regs(tid, &thread.found.regs).map_err(failed("setting registers", tid))
     }
 
     /// Takes thread 0 into the hold loop of the stub, where it waits for a tracer that finds the journal.
@@ -332,7 +312,7 @@ impl Tracee {
         let mut regs = self.injection_regs(0)?;
         regs.set_rip(stub.at + stub::CODE_HOLD);
         let tid = self.tid(0);
-        ptrace::set_regs(tid, &regs).map_err(|errno| TraceeError::kernel("setting registers", tid, errno))
+        ptrace::set_regs(tid, &regs).map_err(failed("setting registers", tid))
     }
 
     /// Runs a thread through two system-call stops, at the entry and the exit. With `interrupt`, the thread cannot
@@ -347,8 +327,7 @@ impl Tracee {
             };
             match stop? {
                 Some(Stop::Syscall) if entered => {
-                    let mut regs =
-                        ptrace::regs(tid).map_err(|e| TraceeError::kernel("reading registers", tid, e))?;
+                    let mut regs = ptrace::regs(tid).map_err(failed("reading registers", tid))?;
                     if nr != libc::SYS_clone3 || regs.rax() as i64 != ERESTARTNOINTR {
                         return Ok(regs.rax() as i64);
                     }
@@ -356,15 +335,13 @@ impl Tracee {
                     regs.set_rip(regs.rip() - 2);
                     regs.set_rax(nr as u64);
                     regs.set_orig_rax(u64::MAX);
-                    ptrace::set_regs(tid, &regs)
-                        .map_err(|e| TraceeError::kernel("setting registers", tid, e))?;
+                    ptrace::set_regs(tid, &regs).map_err(failed("setting registers", tid))?;
                     entered = false;
                 }
                 Some(Stop::Syscall) => {
                     entered = true;
                     if interrupt {
-                        ptrace::interrupt(tid)
-                            .map_err(|e| TraceeError::kernel("PTRACE_INTERRUPT", tid, e))?;
+                        ptrace::interrupt(tid).map_err(failed("PTRACE_INTERRUPT", tid))?;
                     }
                 }
                 Some(Stop::Gone(_)) => return Err(TraceeError::Died { tid }),
@@ -433,7 +410,7 @@ impl Tracee {
     /// Kills the process as it stands, and waits for its end as its tracer.
     pub(crate) fn kill(self) -> Result<(), TraceeError> {
         let pid = self.pid;
-        linux::wait::kill(pid, libc::SIGKILL).map_err(|e| TraceeError::kernel("kill", pid, e))?;
+        linux::wait::kill(pid, libc::SIGKILL).map_err(failed("kill", pid))?;
         let mut tids = self.into_tids();
         let deadline = Instant::now() + STOP_LIMIT;
         while !tids.is_empty() {
@@ -469,9 +446,7 @@ impl Tracee {
 
     /// Starts and ends of all mappings in user space, with those of the stub and the vDSO, in rising order.
     pub(crate) fn all_ranges(&self) -> Result<Vec<(u64, u64)>, TraceeError> {
-        let maps = self.maps()?;
-        let ranges = maps.lines().filter_map(parse_range).map(|(start, end, _)| (start, end));
-        Ok(ranges.filter(|&(start, _)| start < 1 << 63).collect())
+        Ok(self.maps()?.lines().filter_map(bounds).filter(|&(start, _)| start < 1 << 63).collect())
     }
 
     /// Starts and ends of the vDSO and its data.
@@ -479,13 +454,8 @@ impl Tracee {
         let is_it = |line: &&str| {
             matches!(line.split_whitespace().nth(5), Some("[vdso]" | "[vvar]" | "[vvar_vclock]"))
         };
-        Ok(self
-            .maps()?
-            .lines()
-            .filter(is_it)
-            .filter_map(parse_range)
-            .map(|(start, end, _)| (start, end))
-            .collect())
+        let maps = self.maps()?;
+        Ok(maps.lines().filter(is_it).filter_map(bounds).collect())
     }
 
     pub(super) fn maps(&self) -> Result<String, TraceeError> {
@@ -506,14 +476,13 @@ impl Tracee {
     /// grow. Each tracing program chooses another place there, so that the stub of a guest is not where its deputy's
     /// is.
     pub(super) fn free_range(&self, maps: &str, len: u64, avoid: &[(u64, u64)]) -> Result<u64, TraceeError> {
-        let range = |line| parse_range(line).map(|(start, end, _)| (start, end));
-        let mut taken: Vec<(u64, u64)> = maps.lines().filter_map(range).collect();
+        let mut taken: Vec<(u64, u64)> = maps.lines().filter_map(bounds).collect();
         taken.extend_from_slice(avoid);
-        let program = maps.lines().find(|line| line.contains(['/', '['])).and_then(range);
+        let program = maps.lines().find(|line| line.contains(['/', '['])).and_then(bounds);
         if let Some(place) = below(program.map_or(LOWEST, |program| program.0), &mut taken, len) {
             return Ok(place);
         }
-        static CHANCE: LazyLock<u64> = LazyLock::new(|| RandomState::new().build_hasher().finish());
+        static CHANCE: LazyLock<u64> = LazyLock::new(|| RandomState::new().hash_one(()));
         let place = place_in(largest_gap(taken), len, CHANCE.wrapping_add(self.pid as u64));
         place.ok_or(TraceeError::Unfit { pid: self.pid, what: "no free address range for the stub" })
     }
@@ -596,17 +565,17 @@ fn syscall_in(code: &[u8]) -> Option<u64> {
 /// to wait for its turn.
 fn await_sleep(tid: i32) {
     const LOOKS: u32 = 4000;
-    const PAUSE: std::time::Duration = std::time::Duration::from_micros(50);
-    let runs = || {
-        let stat = linux::proc::status::Stat::read(tid);
-        stat.is_ok_and(|stat| stat.field(3) == Some("R"))
-    };
+    const PAUSE: Duration = Duration::from_micros(50);
     for _ in 0..LOOKS {
-        if !runs() {
+        if tasks::state_of(tid) != Some('R') {
             break;
         }
         std::thread::sleep(PAUSE);
     }
+}
+
+fn bounds(line: &str) -> Option<(u64, u64)> {
+    parse_range(line).map(|(start, end, _)| (start, end))
 }
 
 fn parse_range(line: &str) -> Option<(u64, u64, &str)> {

@@ -1,7 +1,7 @@
 //! Mapping the stub, into one process or into many at the same time.
 
 use super::inject::SyscallSite;
-use super::{Stub, Tracee, TraceeError};
+use super::{Stub, Tracee, TraceeError, failed};
 use crate::patches::stub::{self, Phase};
 use linux::bpf::threads;
 use linux::rlimit::{self, Lifted};
@@ -74,14 +74,12 @@ pub fn install_stubs(tracees: &mut [&mut Tracee]) -> Result<(), TraceeError> {
     Ok(())
 }
 
-/// One call in the leader of each process: index of the tracee, its site, number, arguments.
-type Calls = Vec<OneCall>;
+/// A call in the leader of a process: index of the tracee, its site, number, arguments.
 type OneCall = (usize, SyscallSite, libc::c_long, [u64; 6]);
 
 /// Runs the calls, and returns the kernel's raw result of each. All processes are stopped afterwards, whatever fails.
-fn call_in_each(tracees: &mut [&mut Tracee], calls: Calls) -> Vec<Result<i64, TraceeError>> {
-    let go_on =
-        |tid: i32| ptrace::cont_to_syscall(tid, 0).map_err(|e| TraceeError::kernel("PTRACE_SYSCALL", tid, e));
+fn call_in_each(tracees: &mut [&mut Tracee], calls: Vec<OneCall>) -> Vec<Result<i64, TraceeError>> {
+    let go_on = |tid: i32| ptrace::cont_to_syscall(tid, 0).map_err(failed("PTRACE_SYSCALL", tid));
     let begin = |&(who, site, nr, args): &OneCall| {
         tracees[who].prepare_at_site(site, nr, args)?;
         go_on(tracees[who].tid(0))
@@ -229,13 +227,8 @@ impl Tracee {
                 .is_some_and(|all| all.iter().any(|thread| thread.dispatches_calls)),
             None => false,
         };
-        match dispatches {
-            true => Err(TraceeError::Unfit {
-                pid: self.pid,
-                what: "it handles its own system calls (PR_SET_SYSCALL_USER_DISPATCH)",
-            }),
-            false => Ok(()),
-        }
+        let what = "it handles its own system calls (PR_SET_SYSCALL_USER_DISPATCH)";
+        if dispatches { Err(TraceeError::Unfit { pid: self.pid, what }) } else { Ok(()) }
     }
 }
 

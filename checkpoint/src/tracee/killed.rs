@@ -4,7 +4,7 @@
 //! table of a dead process is empty. Its parent hears of the end only after its tracer has waited for each traced thread.
 
 use super::tasks::pass_end_on;
-use super::{Tracee, TraceeError};
+use super::{Tracee, TraceeError, failed};
 use linux::ptrace;
 
 impl Tracee {
@@ -13,14 +13,12 @@ impl Tracee {
         let options = self.options | ptrace::O_TRACEEXIT;
         ptrace::set_options(self.pid, options | ptrace::O_SUSPEND_SECCOMP)
             .or_else(|_| ptrace::set_options(self.pid, options))
-            .map_err(|errno| TraceeError::kernel("PTRACE_SETOPTIONS", self.pid, errno))
+            .map_err(failed("PTRACE_SETOPTIONS", self.pid))
     }
 
     /// Fails if the process has been killed. Otherwise all that was read of it until now is whole.
     pub fn check_alive(&self) -> Result<(), TraceeError> {
-        ptrace::sigmask(self.pid)
-            .map(drop)
-            .map_err(|errno| TraceeError::kernel("reading the signal mask", self.pid, errno))
+        ptrace::sigmask(self.pid).map(drop).map_err(failed("reading the signal mask", self.pid))
     }
 
     /// The cause of an error in letting the process go.

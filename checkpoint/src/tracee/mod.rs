@@ -32,7 +32,6 @@ mod pid_choice;
 pub mod restart;
 pub mod siginfo;
 mod stops;
-
 mod tasks;
 mod vdso;
 
@@ -56,6 +55,7 @@ pub(crate) use tasks::{is_overdue, pass_end_on};
 
 use crate::image::RseqImage;
 use crate::patches::stub;
+use error::failed;
 use linux::ptrace::{self, Regs};
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -248,6 +248,10 @@ impl Tracee {
         self.threads[i].found.tid
     }
 
+    fn tids(&self) -> impl Iterator<Item = i32> {
+        self.threads.iter().map(|thread| thread.found.tid)
+    }
+
     /// The text of `maps` when the last thread stood still; `None` if there was a stub, or one has been made since.
     pub fn maps_at_freeze(&self) -> Option<&[u8]> {
         self.maps.as_deref()
@@ -255,7 +259,7 @@ impl Tracee {
 
     /// Index of the thread with this TID.
     pub fn index_of(&self, tid: i32) -> Option<usize> {
-        self.threads.iter().position(|thread| thread.found.tid == tid)
+        self.tids().position(|one| one == tid)
     }
 
     /// The signal of the group stop in which the process was found.
@@ -281,12 +285,8 @@ impl Tracee {
     /// Keeps system-call filters from acting on the threads while they are traced.
     pub fn suspend_filters(&self) -> Result<(), TraceeError> {
         let options = self.options | ptrace::O_SUSPEND_SECCOMP;
-        for thread in &self.threads {
-            let tid = thread.found.tid;
-            ptrace::set_options(tid, options)
-                .map_err(|e| TraceeError::kernel("suspending system-call filters", tid, e))?;
-        }
-        Ok(())
+        let operation = "suspending system-call filters";
+        self.tids().try_for_each(|tid| ptrace::set_options(tid, options).map_err(failed(operation, tid)))
     }
 
     /// Sets other registers for [`Tracee::thaw`] than those found.
@@ -372,12 +372,7 @@ impl Tracee {
 
     fn set_options(&mut self, options: u64) -> Result<(), TraceeError> {
         self.options = options;
-        for thread in &self.threads {
-            let tid = thread.found.tid;
-            ptrace::set_options(tid, options)
-                .map_err(|e| TraceeError::kernel("PTRACE_SETOPTIONS", tid, e))?;
-        }
-        Ok(())
+        self.tids().try_for_each(|tid| tasks::set_options(tid, options))
     }
 
     /// Lets the process run from what was set. Threads for which nothing was set go on from where they are.
@@ -404,18 +399,9 @@ impl Tracee {
             !thread.at_event_stop && thread.set_regs.is_some_and(|regs| restart::is_interrupted(&regs))
         };
         let tids: Vec<i32> = self.threads.iter().filter(in_call).map(|thread| thread.found.tid).collect();
-        for &tid in &tids {
-            let at = |operation| move |errno| TraceeError::kernel(operation, tid, errno);
-            ptrace::interrupt(tid).map_err(at("PTRACE_INTERRUPT"))?;
-            ptrace::cont(tid, 0).map_err(at("PTRACE_CONT"))?;
-        }
+        tids.iter().try_for_each(|&tid| tasks::resume(tid, 0))?;
         let deadline = Instant::now() + STOP_LIMIT;
-        for tid in tids {
-            if tasks::wait_for_stop(tid, deadline)?.is_none() {
-                return Err(TraceeError::Died { tid });
-            }
-        }
-        Ok(())
+        tids.into_iter().try_for_each(|tid| tasks::must_stop(tid, deadline).map(drop))
     }
 
     /// Writes what was set into the threads, which stay stopped.
@@ -423,14 +409,13 @@ impl Tracee {
         for thread in &mut self.threads {
             let tid = thread.found.tid;
             if let Some(xstate) = &thread.set_xstate {
-                ptrace::set_xstate(tid, xstate).map_err(|e| TraceeError::kernel("setting XSTATE", tid, e))?;
+                ptrace::set_xstate(tid, xstate).map_err(failed("setting XSTATE", tid))?;
             }
             if let Some(regs) = &thread.set_regs {
-                ptrace::set_regs(tid, regs).map_err(|e| TraceeError::kernel("setting registers", tid, e))?;
+                ptrace::set_regs(tid, regs).map_err(failed("setting registers", tid))?;
             }
             if let Some(mask) = thread.set_sigmask {
-                ptrace::set_sigmask(tid, mask)
-                    .map_err(|e| TraceeError::kernel("setting the signal mask", tid, e))?;
+                ptrace::set_sigmask(tid, mask).map_err(failed("setting the signal mask", tid))?;
             }
         }
         Ok(())
@@ -438,14 +423,21 @@ impl Tracee {
 }
 
 impl Thread {
-    /// Gives the thread its registers and mask as found.
+    /// Gives the thread its registers and mask as found. A thread that was used for a single injected call stands at a
+    /// system-call stop, where the kernel would not restart the interrupted call. It is taken to an event stop again.
     fn give_back(&self) -> Result<(), TraceeError> {
-        let changed = tasks::Changed {
-            regs: self.touched || self.amended,
-            moved: !self.at_event_stop,
-            mask: self.masked,
-        };
-        tasks::give_back(&self.found, changed)
+        let ThreadState { tid, regs, sigmask, .. } = self.found;
+        if self.touched || self.amended {
+            ptrace::set_regs(tid, &regs).map_err(failed("setting registers", tid))?;
+        }
+        if self.masked {
+            ptrace::set_sigmask(tid, sigmask).map_err(failed("setting the signal mask", tid))?;
+        }
+        if !self.at_event_stop {
+            tasks::resume(tid, 0)?;
+            tasks::must_stop(tid, Instant::now() + STOP_LIMIT)?;
+        }
+        Ok(())
     }
 
     /// Reads a stopped thread of a program.
@@ -456,6 +448,11 @@ impl Thread {
         let undone = restart::undo_restart(&mut found.regs, &mut read);
         let thread = Thread::new(found);
         Ok(Thread { amended: thread.amended || undone, ..thread })
+    }
+
+    /// A task that an injected call has made. All its signals are blocked, and its registers are those of the stub.
+    fn made(found: ThreadState) -> Thread {
+        Thread { masked: true, touched: true, ..Thread::new(found) }
     }
 
     fn new(mut found: ThreadState) -> Thread {
@@ -475,11 +472,10 @@ impl Thread {
 
 impl Drop for Tracee {
     fn drop(&mut self) {
-        if !self.live {
-            return;
+        if self.live {
+            // On this error path, there is nobody to tell.
+            let _ = self.give_all_back();
         }
-        // On this error path, there is nobody to tell.
-        let _ = self.give_all_back();
     }
 }
 
@@ -528,17 +524,14 @@ impl Tracee {
     /// Detaches from the process without changing anything.
     pub fn leave(mut self) -> Result<(), TraceeError> {
         self.live = false;
-        for thread in &self.threads {
-            tasks::detach(thread.found.tid)?;
-        }
-        Ok(())
+        self.tids().try_for_each(tasks::detach)
     }
 
     /// Keeps the threads traced and stopped, and forgets the rest. The caller drives them from here on with
     /// [`linux::ptrace`].
     pub fn into_tids(mut self) -> Vec<i32> {
         self.live = false;
-        self.threads.iter().map(|thread| thread.found.tid).collect()
+        self.tids().collect()
     }
 
     fn adopt_journal(&mut self, journal: &stub::Journal) {

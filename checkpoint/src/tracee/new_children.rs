@@ -40,16 +40,13 @@ impl Tracee {
         if child.pid != 0 {
             (words[8], words[9]) = (scratch + 128, 1);
         }
-        let bytes: Vec<u8> = words.iter().flat_map(|word| word.to_le_bytes()).collect();
-        self.write_mem(scratch, &bytes)?;
+        self.write_mem(scratch, words.map(u64::to_le_bytes).as_flattened())?;
         self.write_mem(scratch + 128, &child.pid.to_le_bytes())?;
         let options = self.options | ptrace::O_TRACEFORK | ptrace::O_TRACEVFORK | ptrace::O_TRACECLONE;
-        let at = |operation| move |errno| TraceeError::kernel(operation, maker, errno);
-        ptrace::set_options(maker, options).map_err(at("PTRACE_SETOPTIONS"))?;
+        tasks::set_options(maker, options)?;
         self.made = None;
         let got = self.must(i, "making a child", libc::SYS_clone3, [scratch, 88, 0, 0, 0, 0]);
-        if let Err(error) = ptrace::set_options(maker, self.options).map_err(at("PTRACE_SETOPTIONS")).and(got)
-        {
+        if let Err(error) = tasks::set_options(maker, self.options).and(got) {
             // The child of a maker that was killed would wait for ever.
             let _ = self.made.take().map(|pid| self.take_over(pid).and_then(Tracee::kill));
             return Err(error);
@@ -98,18 +95,11 @@ impl Tracee {
     }
 
     fn take_over(&self, pid: i32) -> Result<Tracee, TraceeError> {
-        if tasks::wait_for_stop(pid, Instant::now() + super::STOP_LIMIT)?.is_none() {
-            return Err(TraceeError::Died { tid: pid });
-        }
+        tasks::must_stop(pid, Instant::now() + super::STOP_LIMIT)?;
         // The child has inherited the options by which it was caught.
-        ptrace::set_options(pid, self.options)
-            .map_err(|e| TraceeError::kernel("PTRACE_SETOPTIONS", pid, e))?;
+        tasks::set_options(pid, self.options)?;
         let mem = tasks::open_mem(pid)?;
-        let found = tasks::read_thread(&mem, pid)?;
-        let mut leader = Thread::new(found);
-        // All signals of the child are blocked, and its registers are those of the stub.
-        leader.masked = true;
-        leader.touched = true;
+        let leader = Thread::made(tasks::read_thread(&mem, pid)?);
         let mut child = Tracee::of(pid, mem);
         (child.threads, child.stub, child.options) = (vec![leader], self.stub, self.options);
         Ok(child)

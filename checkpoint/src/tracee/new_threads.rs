@@ -21,7 +21,7 @@
 //! instruction, which is one more stop.
 
 use super::batch::{Round, Slice, Started};
-use super::{Call, MAX_THREADS, Stub, Thread, ThreadState, Tracee, TraceeError, tasks};
+use super::{ALL_SIGNALS, Call, MAX_THREADS, Stub, Thread, ThreadState, Tracee, TraceeError, failed, tasks};
 use crate::patches::stub;
 use linux::ptrace::{self, Regs};
 use std::collections::BTreeSet;
@@ -86,22 +86,17 @@ impl Tracee {
         self.write_mem(scratch, &arguments)?;
         self.write_mem(scratch + 128, &tid.to_le_bytes())?;
         let options = self.options | ptrace::O_TRACECLONE;
-        let at = |operation| move |errno| TraceeError::kernel(operation, leader, errno);
-        ptrace::set_options(leader, options).map_err(at("PTRACE_SETOPTIONS"))?;
+        tasks::set_options(leader, options)?;
         let got = self.must(0, "making a thread", libc::SYS_clone3, [scratch, CLONE_ARGS_LEN, 0, 0, 0, 0]);
-        ptrace::set_options(leader, self.options).map_err(at("PTRACE_SETOPTIONS"))?;
+        tasks::set_options(leader, self.options)?;
         // The kernel answers with the TID in the process' namespace.
         let inside = got? as i32;
         let new = if self.is_in_our_pid_namespace() { inside } else { self.newest_tid()? };
-        match tasks::wait_for_stop(new, Instant::now() + super::STOP_LIMIT)? {
-            None => return Err(TraceeError::Died { tid: new }),
-            Some(_) => {
-                // The new thread has inherited the option.
-                ptrace::set_options(new, self.options)
-                    .map_err(|e| TraceeError::kernel("PTRACE_SETOPTIONS", new, e))?;
-            }
-        }
-        self.push_made(tasks::read_made(new)?);
+        tasks::must_stop(new, Instant::now() + super::STOP_LIMIT)?;
+        // The new thread has inherited the option.
+        tasks::set_options(new, self.options)?;
+        let regs = ptrace::regs(new).map_err(failed("reading registers", new))?;
+        self.push_made(new, regs);
         Ok(self.threads.len() - 1)
     }
 
@@ -140,7 +135,7 @@ impl Tracee {
         one_namespace: bool,
         last: &mut Option<Started>,
     ) -> Result<(), TraceeError> {
-        let stub = self.stub.ok_or(TraceeError::Unfit { pid: self.pid, what: "there is no stub in it" })?;
+        let stub = self.require_stub()?;
         let (round, clones) = lay_out(new, stub);
         self.write_round(&round)?;
         self.start(maker, stub.at, 0, &round.slices[0])?;
@@ -158,8 +153,8 @@ impl Tracee {
         }
         self.await_done(&mut started);
         self.interrupt_all(&mut started);
-        let failed = std::mem::replace(&mut started.result, Ok(()));
-        let told = failed.and(stand).and_then(|()| self.tell_failures(&started, maker, &clones, new));
+        let result = std::mem::replace(&mut started.result, Ok(()));
+        let told = result.and(stand).and_then(|()| self.tell_failures(&started, maker, &clones, new));
         if let Err(error) = told {
             let _ = self.stand(&mut started);
             return Err(error);
@@ -203,15 +198,15 @@ impl Tracee {
             if one_namespace { made.map(|tid| tid as i32).collect() } else { self.unknown()? };
         let regs = self.holding_registers(stub);
         for tid in new {
-            ptrace::seize(tid, self.options).map_err(|e| TraceeError::kernel("PTRACE_SEIZE", tid, e))?;
-            self.push_made(tasks::made(tid, regs));
+            ptrace::seize(tid, self.options).map_err(failed("PTRACE_SEIZE", tid))?;
+            self.push_made(tid, regs);
         }
         Ok(first..self.threads.len())
     }
 
     /// Threads that are not known yet, by the TIDs that the tracer sees.
     fn unknown(&self) -> Result<Vec<i32>, TraceeError> {
-        let known: BTreeSet<i32> = self.threads.iter().map(|thread| thread.found.tid).collect();
+        let known: BTreeSet<i32> = self.tids().collect();
         Ok(tasks::list(self.pid)?.into_iter().filter(|tid| !known.contains(tid)).collect())
     }
 
@@ -224,12 +219,11 @@ impl Tracee {
         regs
     }
 
-    /// Adds a thread that was made by injection.
-    fn push_made(&mut self, found: ThreadState) {
-        let mut thread = Thread::new(found);
-        thread.masked = true;
-        thread.touched = true;
-        self.threads.push(thread);
+    /// Adds a thread that was made with these registers and with all signals blocked.
+    fn push_made(&mut self, tid: i32, regs: Regs) {
+        let found =
+            ThreadState { tid, regs, xstate: Vec::new(), sigmask: ALL_SIGNALS, rseq: Default::default() };
+        self.threads.push(Thread::made(found));
     }
 
     /// Whether the process and the tracer see the same TIDs.
@@ -239,10 +233,8 @@ impl Tracee {
     }
 
     fn newest_tid(&self) -> Result<i32, TraceeError> {
-        let known = |tid: &i32| self.threads.iter().any(|thread| thread.found.tid == *tid);
-        tasks::list(self.pid)?
-            .into_iter()
-            .rfind(|tid| !known(tid))
+        self.unknown()?
+            .pop()
             .ok_or(TraceeError::Unfit { pid: self.pid, what: "the thread just made is not there" })
     }
 }

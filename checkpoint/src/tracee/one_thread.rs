@@ -1,7 +1,7 @@
 //! A few system calls in one thread of a process whose others run on: from the vDSO, without a stub.
 
 use super::tasks::{self, Seized, Turn, leader_of, thread_goes_on};
-use super::{Seizing, Thread, Tracee, TraceeError};
+use super::{Seizing, Thread, Tracee, TraceeError, failed};
 use linux::ptrace;
 use std::cell::RefCell;
 use std::time::{Duration, Instant};
@@ -41,10 +41,9 @@ impl Tracee {
         let mut tracee = Tracee::of(pid, tasks::open_mem(pid)?);
         tracee.is_part = true;
         let (leader, seizing) = (leader_of(tid), Seizing::begin());
-        match tasks::seize(pid, tid, &seizing, &mut || Ok(()))? {
-            Seized::Yes => {}
-            Seized::Gone | Seized::Ended => return Err(TraceeError::Died { tid }),
-        }
+        let Seized::Yes = tasks::seize(pid, tid, &seizing, &mut || Ok(()))? else {
+            return Err(TraceeError::Died { tid });
+        };
         let stopped = tracee.stop_one(tid, seizing, interrupted);
         if stopped.is_err() {
             interrupted(Turn::GivesUp);
@@ -61,13 +60,10 @@ impl Tracee {
         seizing: Seizing,
         interrupted: &mut dyn FnMut(Turn),
     ) -> Result<(), TraceeError> {
-        ptrace::interrupt(tid).map_err(|e| TraceeError::kernel("PTRACE_INTERRUPT", tid, e))?;
+        ptrace::interrupt(tid).map_err(failed("PTRACE_INTERRUPT", tid))?;
         drop(seizing);
         interrupted(Turn::Stops(tid));
-        match tasks::wait_for_stop(tid, Instant::now() + PATIENCE)? {
-            None => return Err(TraceeError::Died { tid }),
-            Some(group) => self.group_stop = group,
-        }
+        self.group_stop = tasks::must_stop(tid, Instant::now() + PATIENCE)?;
         // The thread may have been in execve(2). The memory opened before is then gone, or its parent's after vfork(2).
         self.mem = tasks::open_mem(self.pid)?;
         // Suspending filters is not allowed everywhere, and needed only where there are filters.

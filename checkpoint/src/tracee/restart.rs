@@ -9,6 +9,7 @@
 //!
 //! The codes are in the kernel's `include/linux/errno.h`. signal(7) lists the calls that give a bare `EINTR`.
 
+use crate::bytes::{u32_at, u64_at};
 use linux::path_call::PathCall;
 use linux::ptrace::Regs;
 
@@ -87,11 +88,8 @@ pub fn is_in_restart_block(regs: &Regs) -> bool {
 /// arch/x86/kernel/signal.c).
 pub fn repeat_by_hand(regs: &mut Regs) {
     if is_interrupted(regs) {
-        regs.set_rax(if is_in_restart_block(regs) {
-            libc::SYS_restart_syscall as u64
-        } else {
-            regs.orig_rax()
-        });
+        let nr = if is_in_restart_block(regs) { libc::SYS_restart_syscall as u64 } else { regs.orig_rax() };
+        regs.set_rax(nr);
         regs.set_rip(regs.rip() - SYSCALL_LEN);
     }
 }
@@ -315,7 +313,7 @@ pub fn time_at(addr: u64, read: &mut dyn FnMut(u64, &mut [u8]) -> bool) -> Optio
     if addr == 0 || !read(addr, &mut bytes) {
         return None;
     }
-    let word = |at: usize| i64::from_le_bytes(bytes[at..at + 8].try_into().expect("eight bytes"));
+    let word = |at: usize| u64_at(&bytes, at) as i64;
     let (seconds, nanos) = (u64::try_from(word(0)).ok()?, u64::try_from(word(8)).ok()?);
     Some(seconds.saturating_mul(1_000_000_000).saturating_add(nanos))
 }
@@ -348,15 +346,14 @@ pub fn original_call(regs: &Regs, read: &mut dyn FnMut(u64, &mut [u8]) -> bool) 
     let mut code = [0; 5];
     // The instruction pointer is behind `syscall`.
     if read(regs.rip().wrapping_sub(SYSCALL_LEN + 5), &mut code) && code[0] == 0xb8 {
-        let number = u32::from_le_bytes([code[1], code[2], code[3], code[4]]).into();
+        let number = u32_at(&code, 1).into();
         if CALLS.contains(&number) {
             return Some(number);
         }
     }
     let mut is_time = |addr: u64| {
         let mut bytes = [0; 16];
-        let nanos = |bytes: &[u8; 16]| i64::from_le_bytes(bytes[8..].try_into().expect("eight bytes"));
-        addr != 0 && read(addr, &mut bytes) && (0..1_000_000_000).contains(&nanos(&bytes))
+        addr != 0 && read(addr, &mut bytes) && u64_at(&bytes, 8) < 1_000_000_000
     };
     // FUTEX_WAIT or FUTEX_WAIT_BITSET, with FUTEX_PRIVATE_FLAG or without, and FUTEX_CLOCK_REALTIME.
     let waits = matches!(regs.rsi() & !0x180, 0 | 9);

@@ -31,18 +31,13 @@ pub fn requeue_signal(tracee: &mut Tracee, thread: Option<usize>, info: &SigInfo
     let scratch = tracee.scratch() + 512;
     tracee.write_mem(scratch, info)?;
     let signal = signal_number(info) as u64;
-    let i = thread.unwrap_or(0);
     let tgid = tracee.must(0, "getpid", libc::SYS_getpid, [0; 6])? as u64;
-    match thread {
-        None => {
-            let args = [tgid, signal, scratch, 0, 0, 0];
-            tracee.must(i, "queueing a signal", libc::SYS_rt_sigqueueinfo, args)?;
-        }
+    let (i, nr, args) = match thread {
+        None => (0, libc::SYS_rt_sigqueueinfo, [tgid, signal, scratch, 0, 0, 0]),
         Some(i) => {
             let tid = tracee.must(i, "gettid", libc::SYS_gettid, [0; 6])? as u64;
-            let args = [tgid, tid, signal, scratch, 0, 0];
-            tracee.must(i, "queueing a signal", libc::SYS_rt_tgsigqueueinfo, args)?;
+            (i, libc::SYS_rt_tgsigqueueinfo, [tgid, tid, signal, scratch, 0, 0])
         }
-    }
-    Ok(())
+    };
+    tracee.must(i, "queueing a signal", nr, args).map(drop)
 }

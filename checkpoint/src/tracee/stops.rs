@@ -1,6 +1,6 @@
 //! Group stops (signal(7)) of a process that stands in its stub.
 
-use super::{ALL_SIGNALS, STOP_LIMIT, Tracee, TraceeError};
+use super::{ALL_SIGNALS, STOP_LIMIT, Tracee, TraceeError, failed, tasks};
 use linux::proc::status::Status;
 use linux::ptrace::{self, Stop};
 use linux::wait;
@@ -36,7 +36,7 @@ impl Tracee {
     pub(crate) fn stop_and_continue(&mut self) -> Result<(), TraceeError> {
         self.stop_by(libc::SIGSTOP)?;
         self.forget_group_stop();
-        wait::kill(self.pid, libc::SIGCONT).map_err(|errno| TraceeError::kernel("kill", self.pid, errno))
+        wait::kill(self.pid, libc::SIGCONT).map_err(failed("kill", self.pid))
     }
 
     /// Notes that the process was continued while it stood.
@@ -56,21 +56,20 @@ impl Tracee {
 
     fn try_stop(&mut self, signal: i32, limit: Duration) -> Result<bool, TraceeError> {
         let pid = self.pid;
-        wait::kill(pid, libc::SIGSTOP).map_err(|errno| TraceeError::kernel("kill", pid, errno))?;
-        let mut running: BTreeSet<i32> = self.threads.iter().map(|thread| thread.found.tid).collect();
-        let at = |operation, tid| move |errno| TraceeError::kernel(operation, tid, errno);
+        wait::kill(pid, libc::SIGSTOP).map_err(failed("kill", pid))?;
+        let mut running: BTreeSet<i32> = self.tids().collect();
         let all = running.clone();
         for &tid in &all {
             // If the signal were blocked, it would be queued instead (ptrace_signal in kernel/signal.c).
             ptrace::set_sigmask(tid, ALL_SIGNALS & !(1 << (signal - 1)))
-                .map_err(at("setting the signal mask", tid))?;
-            ptrace::cont(tid, 0).map_err(at("PTRACE_CONT", tid))?;
+                .map_err(failed("setting the signal mask", tid))?;
+            ptrace::cont(tid, 0).map_err(failed("PTRACE_CONT", tid))?;
         }
         let mut deadline = Instant::now() + STOP_LIMIT;
         while !running.is_empty() {
             let mut nothing = true;
             for tid in running.clone() {
-                let sent = match ptrace::wait(tid, false).map_err(at("waitpid", tid))? {
+                let sent = match ptrace::wait(tid, false).map_err(failed("waitpid", tid))? {
                     None => continue,
                     Some(Stop::Gone(_)) => return Err(TraceeError::Died { tid }),
                     Some(Stop::Group(_)) => {
@@ -86,7 +85,7 @@ impl Tracee {
                     Some(_) => 0,
                 };
                 nothing = false;
-                ptrace::cont(tid, sent).map_err(at("PTRACE_CONT", tid))?;
+                ptrace::cont(tid, sent).map_err(failed("PTRACE_CONT", tid))?;
             }
             if nothing && Instant::now() > deadline {
                 self.hold(&running)?;
@@ -96,9 +95,7 @@ impl Tracee {
                 std::thread::sleep(Duration::from_micros(50));
             }
         }
-        for &tid in &all {
-            super::tasks::block_all(tid)?;
-        }
+        all.into_iter().try_for_each(tasks::block_all)?;
         self.group_stop = running.is_empty().then_some(signal as u8);
         Ok(running.is_empty())
     }
@@ -106,10 +103,8 @@ impl Tracee {
     /// Stops threads that run on in the stub.
     fn hold(&self, running: &BTreeSet<i32>) -> Result<(), TraceeError> {
         for &tid in running {
-            ptrace::interrupt(tid).map_err(|errno| TraceeError::kernel("PTRACE_INTERRUPT", tid, errno))?;
-            if super::tasks::wait_for_stop(tid, Instant::now() + STOP_LIMIT)?.is_none() {
-                return Err(TraceeError::Died { tid });
-            }
+            ptrace::interrupt(tid).map_err(failed("PTRACE_INTERRUPT", tid))?;
+            tasks::must_stop(tid, Instant::now() + STOP_LIMIT)?;
         }
         Ok(())
     }

@@ -4,7 +4,7 @@
 //! is in a time namespace (`vvar_fault` in lib/vdso/datastore.c). A clock that is read half here and half there is
 //! wrong, or ends in SIGBUS. A call of the vDSO takes less than a microsecond, so the thread runs on for a moment.
 
-use super::{TraceeError, Turn, tasks};
+use super::{TraceeError, Turn, failed, tasks};
 use crate::bytes::auxiliary;
 use crate::image::Vma;
 use crate::patches::cpu_clocks;
@@ -73,11 +73,10 @@ impl Vdso {
         deadline: Instant,
         tell: &mut dyn FnMut(Turn),
     ) -> Result<Option<Option<u8>>, TraceeError> {
-        let at = |operation| move |errno| TraceeError::kernel(operation, tid, errno);
         let (mut run_for, mut before, mut in_handler) = (SHORTEST, None, 0);
         let begun = Instant::now();
         loop {
-            let mut regs = ptrace::regs(tid).map_err(at("reading registers"))?;
+            let mut regs = ptrace::regs(tid).map_err(failed("reading registers", tid))?;
             let (rip, has_run) = (regs.rip(), before.replace(regs) != Some(regs));
             let goes_on = if self.contains(rip) {
                 in_handler = 0;
@@ -91,18 +90,18 @@ impl Vdso {
             }
             // The code for clocks of CPU time makes system calls, at whose ends the thread is stopped again and again.
             if (self.0..self.0 + LEN).contains(&rip) && cpu_clocks::call_again(tid, self.0, &mut regs) {
-                ptrace::set_regs(tid, &regs).map_err(at("setting registers"))?;
+                ptrace::set_regs(tid, &regs).map_err(failed("setting registers", tid))?;
                 break;
             }
             let seizing = super::Seizing::begin();
             tell(Turn::Runs(tid));
-            ptrace::cont(tid, 0).map_err(at("PTRACE_CONT"))?;
+            ptrace::cont(tid, 0).map_err(failed("PTRACE_CONT", tid))?;
             if !has_run {
                 run_for = if run_for < LONGEST { run_for * 2 } else { SHORTEST };
             }
             // The thread may need this very CPU.
             std::thread::sleep(run_for);
-            ptrace::interrupt(tid).map_err(at("PTRACE_INTERRUPT"))?;
+            ptrace::interrupt(tid).map_err(failed("PTRACE_INTERRUPT", tid))?;
             drop(seizing);
             tell(Turn::Stops(tid));
             match tasks::wait_for_stop_telling(tid, deadline, tell)? {

@@ -21,6 +21,7 @@ mod mover;
 mod note;
 
 use super::{Tracee, TraceeError};
+use crate::bytes::u32_at;
 use crate::image::Vma;
 use mover::Mover;
 
@@ -113,10 +114,9 @@ impl Ring {
     pub fn ends(self, tracee: &Tracee) -> Result<Option<(u32, u32)>, TraceeError> {
         let mut header = [0; HEADER_LEN as usize];
         tracee.read_mem(self.start, &mut header)?;
-        let word = |n: usize| u32::from_le_bytes(header[4 * n..4 * n + 4].try_into().expect("four bytes"));
         // The words are id, nr, head, tail, magic.
-        let (slots, head, tail) = (word(1), word(2), word(3));
-        let fits = word(4) == MAGIC && slots == self.slots && head < slots && tail < slots;
+        let [slots, head, tail, magic] = [4, 8, 12, 16].map(|at| u32_at(&header, at));
+        let fits = magic == MAGIC && slots == self.slots && head < slots && tail < slots;
         Ok(fits.then_some((head, tail)))
     }
 
@@ -131,9 +131,7 @@ impl Ring {
         for (from, to) in parts {
             let mut bytes = vec![0; (to - from) as usize * EVENT_LEN];
             tracee.read_mem(self.at(from), &mut bytes)?;
-            out.extend(
-                bytes.chunks_exact(EVENT_LEN).map(|event| Event::try_from(event).expect("its length")),
-            );
+            out.extend_from_slice(bytes.as_chunks::<EVENT_LEN>().0);
         }
         Ok(out)
     }

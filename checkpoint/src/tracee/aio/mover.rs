@@ -2,7 +2,7 @@
 
 use super::note::Note;
 use super::{ARRAY_AT, AT_ONCE, Event, Ring, strange};
-use crate::tracee::tasks::cpus::{Cpus, possible_cpus};
+use crate::tracee::tasks::cpus::{Cpus, MAX_CPUS, possible_cpus};
 use crate::tracee::{Call, Tracee, TraceeError};
 use std::time::{Duration, Instant};
 
@@ -11,7 +11,7 @@ const COOKIE: u64 = 0x6d69_676b_6169_6f21;
 /// How long requests in flight may take to end. A disk has done its part by then.
 const FLIGHT_LIMIT: Duration = Duration::from_millis(200);
 
-/// Moves a ring on.
+/// Moves a ring on. The thread goes from CPU to CPU, as each has slots of its own in a context (`kioctx_cpu`).
 pub struct Mover<'a> {
     ring: Ring,
     tracee: &'a mut Tracee,
@@ -107,10 +107,7 @@ impl<'a> Mover<'a> {
         self.events.extend(new.iter().filter(|event| !is_ours(event, ours)));
         self.seen += (new.len() + before - self.events.len()) as u64;
         self.tail = tail;
-        match self.seen == self.sent {
-            true => Ok(()),
-            false => Err(strange(self.tracee)),
-        }
+        if self.seen == self.sent { Ok(()) } else { Err(strange(self.tracee)) }
     }
 
     /// Sets the head so that only the program's events count as not taken.
@@ -123,14 +120,14 @@ impl<'a> Mover<'a> {
     pub fn count_in_flight(&mut self) -> Result<u32, TraceeError> {
         let capacity = u64::from(self.ring.capacity(possible_cpus()));
         let missing = |mover: &Self| capacity.checked_sub(mover.sent + mover.events.len() as u64);
-        let mut round = self.cpus.round();
+        let mut round = 0..MAX_CPUS;
         loop {
             match missing(self) {
                 Some(0) => return Ok(0),
                 Some(places) => self.submit(places as u32)?,
                 None => return Err(strange(self.tracee)),
             };
-            if !round.next(&mut self.cpus) {
+            if !self.cpus.go_on(&mut round) {
                 break;
             }
         }
@@ -159,11 +156,11 @@ impl<'a> Mover<'a> {
     }
 
     fn move_on(&mut self, mut left: u32) -> Result<(), TraceeError> {
-        let mut round = self.cpus.round();
+        let mut round = 0..MAX_CPUS;
         while left > 0 {
             self.forget_ours()?;
             match self.submit(left)? {
-                0 if !round.next(&mut self.cpus) => return Err(strange(self.tracee)),
+                0 if !self.cpus.go_on(&mut round) => return Err(strange(self.tracee)),
                 taken => left -= taken,
             }
         }
@@ -172,11 +169,11 @@ impl<'a> Mover<'a> {
 
     /// Makes as many events as these, and writes these in their place.
     pub fn make_room_for(&mut self, events: &[Event]) -> Result<(), TraceeError> {
-        let mut round = self.cpus.round();
+        let mut round = 0..MAX_CPUS;
         let mut left = events.len() as u32;
         while left > 0 {
             left -= self.submit(left)?;
-            if left > 0 && !round.next(&mut self.cpus) {
+            if left > 0 && !self.cpus.go_on(&mut round) {
                 let what = "an asynchronous I/O context holds more events than this machine has places for";
                 return Err(TraceeError::Unfit { pid: self.tracee.pid(), what });
             }

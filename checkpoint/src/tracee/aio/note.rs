@@ -2,9 +2,9 @@
 //! that finds the process after this program was killed puts everything back by it
 //! ([`recover`](crate::tracee::recover)).
 
+use super::{EVENT_LEN, Event, MAX_RING, REQUESTS_LEN, Ring};
+use crate::bytes::u64_at;
 use crate::tracee::tasks::cpus::{Cpus, MAX_CPUS};
-
-use super::{EVENT_LEN, Event, MAX_RING, REQUESTS_LEN, Ring, strange};
 use crate::tracee::{Call, Tracee, TraceeError};
 
 /// The word by which a note is recognised.
@@ -64,7 +64,7 @@ impl Note {
     pub fn read(tracee: &Tracee) -> Result<Option<Note>, TraceeError> {
         let mut bytes = [0; NOTE_LEN];
         tracee.read_mem(Note::at(tracee), &mut bytes)?;
-        let word = |n: usize| u64::from_le_bytes(bytes[8 * n..8 * n + 8].try_into().expect("eight bytes"));
+        let word = |n: usize| u64_at(&bytes, 8 * n);
         let (slots, tail, count, length) = (word(2), word(3), word(6), word(7) as usize);
         let fits = tail < slots && count < slots && slots <= MAX_RING / EVENT_LEN as u64;
         if word(0) != MAGIC || !fits || length > MAX_CPUS / 8 {
@@ -76,10 +76,8 @@ impl Note {
     }
 
     pub fn kept_events(&self, tracee: &Tracee) -> Result<Vec<Event>, TraceeError> {
-        let mut bytes = vec![0; self.kept.1 as usize * EVENT_LEN];
-        tracee.read_mem(self.kept.0, &mut bytes)?;
-        let events: Result<Vec<Event>, _> = bytes.chunks_exact(EVENT_LEN).map(Event::try_from).collect();
-        events.map_err(|_| strange(tracee))
+        let mut events = vec![[0; EVENT_LEN]; self.kept.1 as usize];
+        tracee.read_mem(self.kept.0, events.as_flattened_mut()).map(|()| events)
     }
 
     /// Removes the note, when all is as it was.

@@ -1,6 +1,7 @@
 //! Moves a thread from CPU to CPU, and restores its affinity.
 
 use linux::sched;
+use std::ops::Range;
 
 /// Bound on the CPUs of a machine (`NR_CPUS`).
 pub const MAX_CPUS: usize = 8192;
@@ -10,11 +11,6 @@ pub struct Cpus {
     tid: i32,
     /// The thread's affinity before it was changed.
     before: Option<Vec<u8>>,
-}
-
-/// A round over all CPUs, each once. Each CPU has slots of its own in an asynchronous I/O context (`kioctx_cpu`).
-pub struct Round {
-    next: usize,
 }
 
 impl Cpus {
@@ -32,8 +28,10 @@ impl Cpus {
         self.before.clone().or_else(|| sched::affinity(self.tid).ok()).unwrap_or_default()
     }
 
-    pub fn round(&self) -> Round {
-        Round { next: 0 }
+    /// Moves the thread to the next CPU of a round where it may run. `false` if it was on all.
+    pub fn go_on(&mut self, round: &mut Range<usize>) -> bool {
+        let end = possible_range();
+        round.take_while(|&cpu| cpu < end).any(|cpu| self.go_to(cpu))
     }
 
     /// Keeps the thread on one CPU. `false`: it may not run there.
@@ -54,20 +52,6 @@ impl Cpus {
         if all.is_err() || sched::affinity(self.tid).as_ref() != Ok(before) {
             let _ = sched::set_affinity(self.tid, before);
         }
-    }
-}
-
-impl Round {
-    /// Moves the thread to the next CPU where it may run. `false` if it was on all.
-    pub fn next(&mut self, cpus: &mut Cpus) -> bool {
-        let last = possible_range().min(MAX_CPUS);
-        while self.next < last {
-            self.next += 1;
-            if cpus.go_to(self.next - 1) {
-                return true;
-            }
-        }
-        false
     }
 }
 

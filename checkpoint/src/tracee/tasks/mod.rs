@@ -8,19 +8,19 @@ pub(super) mod seizing;
 mod state;
 pub(super) mod transfers;
 
-use super::{ALL_SIGNALS, Seizing, ThreadState, TraceeError, restart};
-use crate::image::RseqImage;
+use super::{ALL_SIGNALS, Seizing, TraceeError, failed, restart};
 use backoff::Backoff;
 use linux::bpf::threads;
-use linux::ptrace::{self, Regs, Stop};
+use linux::proc::status::Status;
+use linux::ptrace::{self, Stop};
 use nix::errno::Errno;
 pub use state::{
     cannot_be_woken, goes_on, io_error, is_in_exec, is_overdue, is_zombie, leader_of, list, open_mem,
-    read_thread, thread_goes_on,
+    read_thread, state_of, thread_goes_on,
 };
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs::{self};
+use std::fs;
 use std::time::{Duration, Instant};
 
 /// Most stops of a task on the way to its event stop.
@@ -50,10 +50,8 @@ pub fn unseized(pid: i32, seized: &BTreeSet<i32>, complete: bool) -> Result<Vec<
 
 /// The tracer of a task; 0 if there is none.
 fn tracer_of(tid: i32) -> Result<i32, TraceeError> {
-    let status = fs::read(format!("/proc/{tid}/status")).map_err(|e| io_error("reading status", tid, &e))?;
-    let status = String::from_utf8_lossy(&status);
-    let tracer = status.lines().find_map(|line| line.strip_prefix("TracerPid:")?.trim().parse().ok());
-    Ok(tracer.unwrap_or(0))
+    let status = Status::read(tid).map_err(|e| io_error("reading status", tid, &e))?;
+    Ok(status.decimal("TracerPid").unwrap_or(0) as i32)
 }
 
 /// A step by which a tracer brings a thread to its stop.
@@ -147,17 +145,16 @@ fn seize_now(pid: i32, tid: i32) -> Result<Seized, TraceeError> {
 /// Makes a task that this thread traces report a stop again, in which it may stand already: the task goes on to its
 /// next stop.
 fn stop_again(tid: i32) -> Result<(), TraceeError> {
-    let at = |operation| move |errno| TraceeError::kernel(operation, tid, errno);
-    ptrace::interrupt(tid).map_err(at("PTRACE_INTERRUPT"))?;
+    ptrace::interrupt(tid).map_err(failed("PTRACE_INTERRUPT", tid))?;
     // A report that is due is taken. If it is a signal for the task, the task gets it.
-    let signal = match ptrace::wait_own(tid, false).map_err(at("waitpid"))? {
+    let signal = match ptrace::wait_own(tid, false).map_err(failed("waitpid", tid))? {
         Some(Stop::Signal(signal)) => signal,
         _ => 0,
     };
     match deliver(tid, signal) {
         // The task goes on, or runs already.
         Ok(()) | Err(Errno::ESRCH) => Ok(()),
-        Err(errno) => Err(at("PTRACE_CONT")(errno)),
+        Err(errno) => Err(TraceeError::kernel("PTRACE_CONT", tid, errno)),
     }
 }
 
@@ -165,6 +162,11 @@ fn stop_again(tid: i32) -> Result<(), TraceeError> {
 /// stop, if it is in one.
 pub fn wait_for_stop(tid: i32, deadline: Instant) -> Result<Option<Option<u8>>, TraceeError> {
     wait_for_stop_telling(tid, deadline, &mut |_| {})
+}
+
+/// Like [`wait_for_stop`], but the end of the task is an error.
+pub fn must_stop(tid: i32, deadline: Instant) -> Result<Option<u8>, TraceeError> {
+    wait_for_stop(tid, deadline)?.ok_or(TraceeError::Died { tid })
 }
 
 /// Like [`wait_for_stop`], and tells of each [`Turn::Stalls`].
@@ -184,12 +186,11 @@ pub fn wait_for_stop_telling(
                 Ok(None) if is_late => return Err(wont_stop(tid, began.elapsed())),
                 Ok(None) => {
                     looks = looks.wrapping_add(1);
-                    if looks % LOOK_EVERY == 0 && is_zombie(tid) && list(tid).is_ok_and(|tids| tids.len() > 1)
-                    {
-                        // Nothing more is reported of a leader whose other threads live on.
-                        return Ok(None);
-                    }
                     if looks % LOOK_EVERY == 0 {
+                        if is_zombie(tid) && list(tid).is_ok_and(|tids| tids.len() > 1) {
+                            // Nothing more is reported of a leader whose other threads live on.
+                            return Ok(None);
+                        }
                         see_through_exec(tid);
                         cannot_be_woken(tid).then(|| tell(Turn::Stalls));
                     }
@@ -227,9 +228,9 @@ fn see_through_exec(tid: i32) {
 /// Lets a task run on to its event stop. Any stop takes the place of the one that was asked for (ptrace_stop() in
 /// kernel/signal.c clears JOBCTL_TRAP_STOP), so it is asked for again. Otherwise, signals that come fast enough would
 /// put it off for ever.
-fn resume(tid: i32, signal: u8) -> Result<(), TraceeError> {
-    ptrace::interrupt(tid).map_err(|e| TraceeError::kernel("PTRACE_INTERRUPT", tid, e))?;
-    deliver(tid, signal).map_err(|e| TraceeError::kernel("PTRACE_CONT", tid, e))
+pub fn resume(tid: i32, signal: u8) -> Result<(), TraceeError> {
+    ptrace::interrupt(tid).map_err(failed("PTRACE_INTERRUPT", tid))?;
+    deliver(tid, signal).map_err(failed("PTRACE_CONT", tid))
 }
 
 /// Lets a task go on with a signal, or with none (0). The frame of a handler takes the result of the task's call with it, and
@@ -255,9 +256,7 @@ fn amend_result(tid: i32) {
 /// goes on.
 pub fn await_zombie(tid: i32) {
     let deadline = Instant::now() + ENDS_LIMIT;
-    let state =
-        || linux::proc::status::Stat::read(tid).ok().and_then(|stat| Some(stat.field(3)?.to_string()));
-    while matches!(state().as_deref(), Some("R" | "S" | "D")) && Instant::now() < deadline {
+    while matches!(state_of(tid), Some('R' | 'S' | 'D')) && Instant::now() < deadline {
         std::thread::sleep(Duration::from_micros(50));
     }
 }
@@ -267,9 +266,7 @@ pub fn await_ends(tids: &BTreeSet<i32>) {
     let deadline = Instant::now() + ENDS_LIMIT;
     // The leader comes last.
     let group = |&tid: &i32| {
-        list(tid).is_ok()
-            && linux::proc::status::Status::read(tid)
-                .is_ok_and(|status| status.decimal("Tgid") == Some(tid as u64))
+        list(tid).is_ok() && Status::read(tid).is_ok_and(|status| status.decimal("Tgid") == Some(tid as u64))
     };
     let (leaders, others): (Vec<i32>, Vec<i32>) = tids.iter().copied().partition(group);
     for tid in others.into_iter().chain(leaders) {
@@ -291,65 +288,24 @@ fn may_stop_yet(tid: i32, deadline: Instant) -> bool {
 
 /// The error for a task that has not stopped after `waited`.
 fn wont_stop(tid: i32, waited: Duration) -> TraceeError {
-    let doing = match linux::proc::is_in_vfork(tid) {
-        true => "in vfork(2), until its child runs another program or ends".into(),
-        false => {
-            let place = fs::read_to_string(format!("/proc/{tid}/wchan")).unwrap_or_default();
-            let state = linux::proc::status::Stat::read(tid);
-            match state.as_ref().ok().and_then(|stat| stat.field(3)) {
-                Some("D") => format!("in an uninterruptible wait ({place})"),
-                state => format!("in state {} ({place})", state.unwrap_or("?")),
-            }
+    let doing = if linux::proc::is_in_vfork(tid) {
+        "in vfork(2), until its child runs another program or ends".into()
+    } else {
+        let place = fs::read_to_string(format!("/proc/{tid}/wchan")).unwrap_or_default();
+        match state_of(tid).unwrap_or('?') {
+            'D' => format!("in an uninterruptible wait ({place})"),
+            state => format!("in state {state} ({place})"),
         }
     };
     TraceeError::WontStop { tid, millis: waited.as_millis() as u64, doing }
 }
 
-/// The state of a thread that was made to be filled.
-pub fn read_made(tid: i32) -> Result<ThreadState, TraceeError> {
-    let regs = ptrace::regs(tid).map_err(|e| TraceeError::kernel("reading registers", tid, e))?;
-    Ok(made(tid, regs))
-}
-
-/// The state of a thread that was made with these registers and with all signals blocked.
-pub fn made(tid: i32, regs: Regs) -> ThreadState {
-    ThreadState { tid, regs, xstate: Vec::new(), sigmask: ALL_SIGNALS, rseq: RseqImage::default() }
-}
-
 pub fn block_all(tid: i32) -> Result<(), TraceeError> {
-    ptrace::set_sigmask(tid, ALL_SIGNALS).map_err(|e| TraceeError::kernel("setting the signal mask", tid, e))
+    ptrace::set_sigmask(tid, ALL_SIGNALS).map_err(failed("setting the signal mask", tid))
 }
 
-/// The differences between a thread's present state and the state in which it was found.
-#[derive(Debug, Clone, Copy)]
-pub struct Changed {
-    /// The registers are others.
-    pub regs: bool,
-    /// The thread has left the stop in which it was found, and stands at no other event stop.
-    pub moved: bool,
-    /// The signal mask is another.
-    pub mask: bool,
-}
-
-/// Gives a thread its registers and mask back. A thread that was used for a single injected call stands at a
-/// system-call stop, where the kernel would not restart the interrupted call. It is taken to an event stop again.
-pub fn give_back(found: &ThreadState, changed: Changed) -> Result<(), TraceeError> {
-    let tid = found.tid;
-    let at = |operation| move |errno| TraceeError::kernel(operation, tid, errno);
-    if changed.regs {
-        ptrace::set_regs(tid, &found.regs).map_err(at("setting registers"))?;
-    }
-    if changed.mask {
-        ptrace::set_sigmask(tid, found.sigmask).map_err(at("setting the signal mask"))?;
-    }
-    if changed.moved {
-        ptrace::interrupt(tid).map_err(at("PTRACE_INTERRUPT"))?;
-        ptrace::cont(tid, 0).map_err(at("PTRACE_CONT"))?;
-        if wait_for_stop(tid, Instant::now() + super::STOP_LIMIT)?.is_none() {
-            return Err(TraceeError::Died { tid });
-        }
-    }
-    Ok(())
+pub fn set_options(tid: i32, options: u64) -> Result<(), TraceeError> {
+    ptrace::set_options(tid, options).map_err(failed("PTRACE_SETOPTIONS", tid))
 }
 
 /// Lets go of a task that stands. If it runs after all, it is stopped first. A task of a firm pause goes back to that.
@@ -358,21 +314,17 @@ pub fn detach(tid: i32) -> Result<(), TraceeError> {
         return stop_again(tid);
     }
     match ptrace::detach(tid, 0) {
-        Ok(()) => Ok(()),
-        Err(Errno::ESRCH) => {
-            if !pass_end_on(tid) {
-                let_go(tid);
-            }
-            Ok(())
-        }
-        Err(errno) => Err(TraceeError::kernel("PTRACE_DETACH", tid, errno)),
+        Err(Errno::ESRCH) if pass_end_on(tid) => {}
+        Err(Errno::ESRCH) => let_go(tid),
+        detached => detached.map_err(failed("PTRACE_DETACH", tid))?,
     }
+    Ok(())
 }
 
 thread_local! {
     /// The threads of a firm pause, which stay in it when a freeze is done with them.
-static FIRM: RefCell<BTreeSet<i32>> = const { RefCell::new(BTreeSet::new()) };
-/// Tasks that this thread was to let go, and that had not stopped by then, each with the number that it would have after an execve(2).
+    static FIRM: RefCell<BTreeSet<i32>> = const { RefCell::new(BTreeSet::new()) };
+    /// Tasks that this thread was to let go, and that had not stopped by then, each with the number that it would have after an execve(2).
     static LATE: RefCell<BTreeMap<i32, i32>> = const { RefCell::new(BTreeMap::new()) };
 }
 
@@ -432,7 +384,7 @@ fn let_go_now(tid: i32) -> bool {
         Ok(_) => 0,
     };
     if signal == 0 {
-        self::transfers::finish(tid);
+        transfers::finish(tid);
     }
     amend_result(tid);
     ptrace::detach(tid, signal).is_ok()

@@ -7,8 +7,7 @@
 
 use super::backoff::Backoff;
 use super::{FIRM, transfers};
-use crate::tracee::{Reserved, STOP_LIMIT, restart, tasks};
-use linux::proc::status::Stat;
+use crate::tracee::{Reserved, STOP_LIMIT, Seizing, restart, tasks};
 use linux::ptrace::{self, Stop};
 use nix::errno::Errno;
 use std::collections::BTreeSet;
@@ -47,7 +46,7 @@ impl Pause {
         self.complete = Some(Instant::now());
         for &pid in pids {
             for tid in tasks::list(pid).unwrap_or_default() {
-                let _seizing = crate::tracee::Seizing::begin();
+                let _seizing = Seizing::begin();
                 // A thread that is reserved waits for home anyway, and is found by a later look.
                 let seize = || Reserved::unless(tid, || ptrace::try_seize(tid, ptrace::O_TRACESYSGOOD)).ok();
                 match (!self.held.contains(&tid)).then(seize).flatten() {
@@ -78,12 +77,10 @@ impl Pause {
         self.held.retain(|&tid| {
             ptrace::interrupt(tid).is_ok() && !(tasks::is_zombie(tid) && let_go(tid, &|_| false))
         });
-        let runs = |&tid: &i32| Stat::read(tid).is_ok_and(|stat| stat.field(3) == Some("R"));
-        let mut is_whole = !self.held.iter().any(runs);
+        let mut is_whole = !self.held.iter().any(|&tid| tasks::state_of(tid) == Some('R'));
         for &pid in pids {
             for tid in tasks::list(pid).unwrap_or_default() {
-                let (seizing, is_free) =
-                    (crate::tracee::Seizing::begin(), Reserved::unless(tid, || ()).is_ok());
+                let (seizing, is_free) = (Seizing::begin(), Reserved::unless(tid, || ()).is_ok());
                 is_whole &= is_free;
                 if is_free
                     && !self.held.contains(&tid)

@@ -2,11 +2,11 @@
 
 use crate::bytes::u64_at;
 use crate::image::RseqImage;
-use crate::tracee::{ThreadState, TraceeError};
+use crate::tracee::{ThreadState, TraceeError, failed};
 use linux::proc::status::{Stat, Status};
 use linux::ptrace::{self, Regs};
 use nix::errno::Errno;
-use std::fs::{self, File, OpenOptions};
+use std::fs::{self, File};
 use std::os::unix::fs::FileExt;
 use std::time::{Duration, Instant};
 
@@ -31,28 +31,28 @@ pub fn io_error(operation: &'static str, tid: i32, error: &std::io::Error) -> Tr
 }
 
 pub fn open_mem(pid: i32) -> Result<File, TraceeError> {
-    OpenOptions::new()
-        .read(true)
-        .write(true)
-        .open(format!("/proc/{pid}/mem"))
-        .map_err(|e| io_error("opening memory", pid, &e))
+    let opened = File::options().read(true).write(true).open(format!("/proc/{pid}/mem"));
+    opened.map_err(|e| io_error("opening memory", pid, &e))
+}
+
+/// The letter of a task's state (proc_pid_stat(5)); `None` if the task is gone.
+pub fn state_of(tid: i32) -> Option<char> {
+    Stat::read(tid).ok()?.field(3)?.chars().next()
 }
 
 /// Whether a task has ended and has not been waited for.
 pub fn is_zombie(tid: i32) -> bool {
-    let stat = Stat::read(tid);
-    stat.is_ok_and(|stat| stat.field(3) == Some("Z"))
+    state_of(tid) == Some('Z')
 }
 
 /// Whether a task is in a wait that no signal ends, or only a kill.
 pub fn cannot_be_woken(tid: i32) -> bool {
-    Stat::read(tid).is_ok_and(|stat| stat.field(3) == Some("D"))
+    state_of(tid) == Some('D')
 }
 
 /// Whether a deadline for a task has passed. A task that only waits for a CPU gets more time.
 pub fn is_overdue(tid: i32, deadline: Instant) -> bool {
-    let can_run = || Stat::read(tid).is_ok_and(|stat| stat.field(3) == Some("R"));
-    Instant::now() > deadline && (Instant::now() > deadline + CPU_LIMIT || !can_run())
+    Instant::now() > deadline && (Instant::now() > deadline + CPU_LIMIT || state_of(tid) != Some('R'))
 }
 
 /// Whether a process is neither ending nor killed.
@@ -97,15 +97,14 @@ pub fn leader_of(tid: i32) -> i32 {
 }
 
 pub fn read_thread(mem: &File, tid: i32) -> Result<ThreadState, TraceeError> {
-    let at = |operation| move |errno| TraceeError::kernel(operation, tid, errno);
     let rseq = ptrace::rseq(tid).unwrap_or_default();
-    let mut regs = ptrace::regs(tid).map_err(at("reading registers"))?;
+    let mut regs = ptrace::regs(tid).map_err(failed("reading registers", tid))?;
     abort_critical_section(mem, &rseq, &mut regs);
     Ok(ThreadState {
         tid,
         regs,
-        xstate: ptrace::xstate(tid).map_err(at("reading XSTATE"))?,
-        sigmask: ptrace::sigmask(tid).map_err(at("reading the signal mask"))?,
+        xstate: ptrace::xstate(tid).map_err(failed("reading XSTATE", tid))?,
+        sigmask: ptrace::sigmask(tid).map_err(failed("reading the signal mask", tid))?,
         rseq,
     })
 }
@@ -113,12 +112,9 @@ pub fn read_thread(mem: &File, tid: i32) -> Result<ThreadState, TraceeError> {
 /// A thread stopped inside an rseq critical section must go on at its abort address: it has been
 /// preempted (kernel/rseq.c does the same on return to user mode, but only sees the stub's address).
 fn abort_critical_section(mem: &File, rseq: &RseqImage, regs: &mut Regs) {
-    if rseq.addr == 0 {
-        return;
-    }
     let mut word = [0u8; 8];
     // `rseq_cs` follows the two cpu ids in `struct rseq`.
-    if mem.read_exact_at(&mut word, rseq.addr + 8).is_err() {
+    if rseq.addr == 0 || mem.read_exact_at(&mut word, rseq.addr + 8).is_err() {
         return;
     }
     let section = u64::from_le_bytes(word);
