@@ -71,10 +71,16 @@ impl IntoIterator for Ranges {
     }
 }
 
+impl Extend<(u64, u64)> for Ranges {
+    fn extend<T: IntoIterator<Item = (u64, u64)>>(&mut self, ranges: T) {
+        ranges.into_iter().for_each(|(start, end)| self.add(start, end));
+    }
+}
+
 impl FromIterator<(u64, u64)> for Ranges {
     fn from_iter<T: IntoIterator<Item = (u64, u64)>>(ranges: T) -> Ranges {
         let mut out = Ranges::default();
-        ranges.into_iter().for_each(|(start, end)| out.add(start, end));
+        out.extend(ranges);
         out
     }
 }
@@ -101,9 +107,7 @@ pub fn without(range: (u64, u64), others: &[(u64, u64)]) -> Vec<(u64, u64)> {
 pub(crate) fn to_unmap(mapped: impl Iterator<Item = (u64, u64)>, stays: &[(u64, u64)]) -> Vec<(u64, u64)> {
     let mut out: Vec<(u64, u64)> = Vec::new();
     for (start, end) in mapped {
-        let first = stays.partition_point(|range| range.1 <= start);
-        let inside = stays[first..].iter().take_while(|range| range.0 < end).count();
-        for (from, to) in without((start, end), &stays[first..first + inside]) {
+        for (from, to) in without((start, end), stays) {
             let stands_between = |last: &(u64, u64)| {
                 let next = stays.partition_point(|range| range.1 <= last.1);
                 stays.get(next).is_some_and(|range| range.0 < from)

@@ -99,29 +99,20 @@ impl Rule {
         if last.left < costs.newcomers * PAGES_OF_A_NEWCOMER {
             return Verdict::StopNow { predicted_freeze };
         }
-        if rounds.len() as u64 >= u64::from(self.max_rounds) {
-            return self.at_the_cap(predicted_freeze);
-        }
+        let is_capped = rounds.len() as u64 >= u64::from(self.max_rounds);
         if predicted_freeze <= self.max_downtime {
             // The first round takes long. The pages that it leaves dirty are sent quickly, and the next round leaves
             // almost none.
             return match rounds.len() {
-                1 if last.left > 0 => Verdict::AnotherRound,
+                1 if last.left > 0 && !is_capped => Verdict::AnotherRound,
                 _ => Verdict::StopNow { predicted_freeze },
             };
         }
         // Even without dirty pages the freeze would be too long, and the dirty pages hardly add to it.
         let hopeless = costs.freeze(0.0) > self.max_downtime && last.left <= costs.untracked_pages / 16;
-        match hopeless || self.has_lost_patience(rounds) {
+        match is_capped || hopeless || self.has_lost_patience(rounds) {
             true => Verdict::DoesNotConverge { predicted_freeze },
             false => Verdict::AnotherRound,
-        }
-    }
-
-    fn at_the_cap(&self, predicted_freeze: Duration) -> Verdict {
-        match predicted_freeze <= self.max_downtime {
-            true => Verdict::StopNow { predicted_freeze },
-            false => Verdict::DoesNotConverge { predicted_freeze },
         }
     }
 

@@ -6,14 +6,12 @@
 
 use super::LiveError;
 use crate::bytes::auxiliary;
-use crate::inspect::tree;
-use crate::inspect::tree::lives;
+use crate::inspect::tree::{self, lives};
 use linux::proc;
 use linux::proc::status::Stat;
 use linux::process_vm;
 use std::time::Duration;
 
-const AT_RANDOM: u64 = 25;
 /// Number of reads of a process that seems to have no memory, and the time between two of them.
 const LOOKS: u32 = 50;
 const HAS_OWN_TABLE: Duration = Duration::from_micros(100);
@@ -29,7 +27,7 @@ impl Identity {
     /// The identity of the program that the process runs at this moment.
     pub fn of(pid: i32) -> Result<Identity, LiveError> {
         let auxv = read(pid, "auxv")?;
-        let at = auxiliary(&auxv, AT_RANDOM);
+        let at = auxiliary(&auxv, libc::AT_RANDOM);
         let mut random = [0; 16];
         // The program may have unmapped the random bytes. Then the rest of the vector must do.
         let _ = at.map(|at| process_vm::read(pid, at, &mut random));

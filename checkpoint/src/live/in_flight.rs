@@ -139,11 +139,12 @@ mod tests {
                     std::io::Read::read(&mut zeros, buffer).expect("reads");
                 }
             });
-            std::thread::sleep(std::time::Duration::from_millis(200));
             let is_found = || {
                 let found = ranges(std::process::id() as i32);
                 found.iter().any(|&(from, to)| from <= start && to >= start + length)
             };
+            let begun = std::time::Instant::now();
+            while !is_found() && begun.elapsed().as_secs() < 60 {}
             let found = (0..20).filter(|_| is_found()).count();
             stop.store(true, std::sync::atomic::Ordering::SeqCst);
             assert!(found >= 10, "{found} of 20 times");

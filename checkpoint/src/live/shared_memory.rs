@@ -11,10 +11,6 @@
 //! Memory that has a descriptor (memfds, deleted files) may also be changed by write(2), which nothing reports. So the last
 //! look at it is never sure. It is given up when its length changes.
 //!
-//! A page of shared memory is dirty if it is not armed in the page table of each process that maps it. A process may also
-//! write, and end before the next look. The kernel reports forks, and mappings are compared with those of the last look.
-//! Where somebody may have written unseen, the source compares digests of all pages with those that it has sent.
-//!
 //! A page that is removed (`MADV_REMOVE`) and read again is zero, and still armed. The shepherd maps the memory too, and
 //! finds such pages missing in its own page table. So the memory counts in its RSS during the move.
 
@@ -133,9 +129,7 @@ impl SharedMemory {
                 data_of(&memory.file, memory.size, &memory.data).map_err(|errno| failed(trackers, errno))?;
             let (mut dirty, is_whole) = memory.written(trackers, &data, frozen.is_some());
             let is_whole = memory.add_removed(&data, frozen.is_some(), &mut dirty).is_some() && is_whole;
-            for (start, end) in memory.unsettled.iter().flat_map(|(start, end)| data.parts(start, end)) {
-                dirty.add(start, end);
-            }
+            dirty.extend(memory.unsettled.iter().flat_map(|(start, end)| data.parts(start, end)));
             if frozen.is_none() {
                 memory.note_in_flight();
             }
@@ -146,9 +140,7 @@ impl SharedMemory {
             }
             let before = std::mem::replace(&mut memory.data, data);
             // Pages that are new, and that nobody has mapped any more.
-            for (start, end) in memory.data.iter() {
-                others(&before, start, end).for_each(|(from, to)| dirty.add(from, to));
-            }
+            dirty.extend(memory.data.iter().flat_map(|(start, end)| others(&before, start, end)));
             let gone = before.iter().flat_map(|(start, end)| others(&memory.data, start, end)).collect();
             seen.push(Seen { id, file: &memory.file, size: memory.size, dirty, gone, is_sure });
         }
@@ -213,14 +205,8 @@ impl Memory {
         let meta = file.metadata().ok().filter(|meta| meta.ino() == id.1 && meta.len() >= SMALLEST)?;
         let own =
             (id.0 == 0).then(|| Unread::of(&file, meta.len().next_multiple_of(PAGE))).transpose().ok()?;
-        Some(Memory {
-            file,
-            own,
-            size: meta.len(),
-            mappings: Vec::new(),
-            data: Ranges::default(),
-            unsettled: Ranges::default(),
-        })
+        let (mappings, data, unsettled) = Default::default();
+        Some(Memory { file, own, size: meta.len(), mappings, data, unsettled })
     }
 
     /// Notes the buffers of reads under way. This has to happen after pages were armed, and before they are read.
@@ -254,10 +240,7 @@ impl Memory {
                 doubtful.add(start.saturating_sub(TABLE), end + TABLE);
             }
         }
-        doubtful
-            .iter()
-            .flat_map(|(start, end)| data.parts(start, end))
-            .for_each(|(start, end)| dirty.add(start, end));
+        dirty.extend(doubtful.iter().flat_map(|(start, end)| data.parts(start, end)));
         Some(())
     }
 
@@ -291,7 +274,7 @@ impl Memory {
             for helper in helpers {
                 let (theirs, are_whole) =
                     helper.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic));
-                theirs.iter().for_each(|(start, end)| dirty.add(start, end));
+                dirty.extend(theirs);
                 is_whole &= are_whole;
             }
             (dirty, is_whole)

@@ -74,7 +74,6 @@ pub struct Source {
     options: Options,
     /// Number of sections that were written so far.
     sections: u32,
-    wire_bytes: u64,
 }
 
 impl Source {
@@ -90,7 +89,7 @@ impl Source {
     }
 
     fn of(tracker: Tracker, options: Options) -> Source {
-        Source { tracker, options, sections: 0, wire_bytes: 0 }
+        Source { tracker, options, sections: 0 }
     }
 
     /// Sends one round while the process runs. An error ends the stream, with one exception: if the process has ended
@@ -105,7 +104,7 @@ impl Source {
         out: impl Write,
         carrier: Option<&mut Carrier<'_>>,
     ) -> Result<Sent, SourceError> {
-        self.send(out, false, carrier)
+        self.send_section(out, false, None, carrier)
     }
 
     /// Sends one round while the process runs, without the pages in `later`: post-copy sends them when the process runs
@@ -125,7 +124,7 @@ impl Source {
         out: impl Write,
         carrier: Option<&mut Carrier<'_>>,
     ) -> Result<Sent, SourceError> {
-        self.send(out, true, carrier)
+        self.send_section(out, true, None, carrier)
     }
 
     /// Sends the changes that are still missing, without the pages in `later`: post-copy sends them when the process
@@ -186,15 +185,6 @@ impl Source {
         Ok(())
     }
 
-    fn send(
-        &mut self,
-        out: impl Write,
-        last: bool,
-        carrier: Option<&mut Carrier<'_>>,
-    ) -> Result<Sent, SourceError> {
-        self.send_section(out, last, None, carrier)
-    }
-
     fn send_section(
         &mut self,
         mut out: impl Write,
@@ -204,19 +194,18 @@ impl Source {
     ) -> Result<Sent, SourceError> {
         let begun = Instant::now();
         let mut section = self.section(&mut out, last);
-        let each = |change: Change<'_>| match (change, &mut carrier) {
-            (Change::Data { addr, bytes }, Some(carrier)) => {
-                carrier(Carried::Pages(addr, bytes)).map_err(|error| SourceError::Stream(error.into()))
-            }
-            (Change::Common { addr, len }, Some(carrier)) => {
-                carrier(Carried::Common(addr, addr + len)).map_err(|error| SourceError::Stream(error.into()))
-            }
-            (change, carrier) => {
-                if let Some(carrier) = carrier {
-                    tell_void(&change, carrier).map_err(|error| SourceError::Stream(error.into()))?;
+        let each = |change: Change<'_>| {
+            let sent = match (change, &mut carrier) {
+                (Change::Data { addr, bytes }, Some(carrier)) => carrier(Carried::Pages(addr, bytes)),
+                (Change::Common { addr, len }, Some(carrier)) => carrier(Carried::Common(addr, addr + len)),
+                (change, carrier) => {
+                    if let Some(carrier) = carrier {
+                        tell_void(&change, carrier).map_err(StreamError::from)?;
+                    }
+                    return Ok(section.change(&change)?);
                 }
-                section.change(&change).map_err(SourceError::from)
-            }
+            };
+            sent.map_err(|error| SourceError::Stream(error.into()))
         };
         let told =
             if last { self.tracker.last_but(later, each) } else { self.tracker.round_but(later, each) };
@@ -230,7 +219,6 @@ impl Source {
         };
         let stats = section.finish()?;
         round.took = begun.elapsed();
-        self.wire_bytes += stats.wire_bytes;
         Ok(Sent { round, stats })
     }
 

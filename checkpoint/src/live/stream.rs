@@ -16,6 +16,7 @@
 //! frames are *data*, *zero*, *same* for ranges that hold no private page of the process any more, and *end*.
 
 use super::{Change, Contents};
+use crate::bytes::u32_at;
 use crate::image::Vma;
 use crate::image::codec;
 use crate::image::stream::{Item, Options, StreamError, StreamReader, StreamStats, StreamWriter};
@@ -161,8 +162,7 @@ impl RoundReader {
         if header[4] != VERSION {
             return Err(StreamError::Version(header[4]));
         }
-        let word = |at: usize| u32::from_le_bytes(header[at..at + 4].try_into().expect("four bytes"));
-        let (number, length, crc) = (word(8), word(12) as usize, word(16));
+        let (number, length, crc) = (u32_at(&header, 8), u32_at(&header, 12) as usize, u32_at(&header, 16));
         if header[5] > 1 || header[6] > 1 || header[7] != 0 || Some(number) != self.number.checked_add(1) {
             return Err(self.damaged("rounds are missing or out of order"));
         }

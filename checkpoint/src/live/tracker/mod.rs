@@ -30,7 +30,6 @@ use crate::image::inherited::piece;
 use crate::image::{Backing, Vma, VmaFlags};
 use crate::inspect::{mappings, tree};
 use crate::ranges::{Ranges, without};
-use crate::tracee::TraceeError;
 use linux::mapping::PAGE;
 use linux::pagemap_scan::Part;
 use linux::proc;
@@ -148,30 +147,26 @@ impl Tracker {
     /// The first round gives the pages that have changed since then.
     pub fn resume(pid: i32, tracking: Tracking) -> Result<Tracker, LiveError> {
         let identity = Identity::of(pid)?;
-        let (table, reader) =
-            (Table::Armed { tracking, scanner: open_scanner(pid)? }, Reader::of(proc::live_tid(pid))?);
-        let watch = Watch { table, reader, identity };
-        Ok(Tracker::of(pid, watch, None))
+        let table = Table::Armed { tracking, scanner: open_scanner(pid)? };
+        Ok(Tracker::of(pid, Watch { table, reader: Reader::of(proc::live_tid(pid))?, identity }, None))
     }
 
     fn of(pid: i32, watch: Watch, stray: Option<InheritedFd>) -> Tracker {
-        let (unsettled, told) = (Vec::new(), Vec::new());
-        let (copies, at_freeze) = (Ranges::default(), None);
         Tracker {
             pid,
             watch,
             stray,
             rounds: 0,
             anew: false,
-            unsettled,
+            unsettled: Vec::new(),
             aio_pages: Ranges::default(),
             has_aio: false,
             distrust: false,
             digests: Default::default(),
             rewritten: Default::default(),
-            told,
-            copies,
-            at_freeze,
+            told: Vec::new(),
+            copies: Ranges::default(),
+            at_freeze: None,
             parent: None,
             shared: Vec::new(),
             complete: Vec::new(),
@@ -309,8 +304,7 @@ impl Tracker {
             match watch(self.pid) {
                 Ok((watch, stray)) => (self.watch, self.stray) = (watch, stray),
                 // The process is in the middle of the next execve(2), which ends threads.
-                Err(LiveError::Ended { .. } | LiveError::Tracee(TraceeError::Died { .. }))
-                    if tree::lives(self.pid) => {}
+                Err(error) if error.is_end() && tree::lives(self.pid) => {}
                 Err(error) => return Err(error),
             }
             self.unsettled.clear();
@@ -368,24 +362,20 @@ impl Tracker {
         let dirty: Vec<_> = dirty.into_iter().flat_map(|range| without(range, &fences)).collect();
         // A page that is left behind has not been sent.
         let parent = self.parent.take().filter(|_| look == Look::Arm && later.is_none());
-        let distrust = std::mem::take(&mut self.distrust);
-        let (pid, watch, unsettled, copies) =
-            (self.pid, &mut self.watch, &mut self.unsettled, &mut self.copies);
-        let armed = Armed::default();
         let mut pass = Pass {
-            pid,
+            pid: self.pid,
             look,
-            watch,
-            unsettled,
-            distrust,
+            watch: &mut self.watch,
+            unsettled: &mut self.unsettled,
+            distrust: std::mem::take(&mut self.distrust),
             replaced,
             fences,
-            copies,
+            copies: &mut self.copies,
             digests: &mut self.digests,
             aio_pages: self.has_aio.then_some(&mut self.aio_pages),
             later,
             parent,
-            armed,
+            armed: Armed::default(),
             round,
             each,
         };

@@ -6,12 +6,13 @@
 //! the next round.
 
 use super::TOP;
+use super::table::Found;
 use crate::image::{Backing, Vma};
 use crate::inspect::tree;
 use crate::live::mapping_kind::huge_starts;
 use crate::live::{LiveError, identity};
 use crate::page_set::PageSet;
-use crate::tracee::{Tracee, TraceeError};
+use crate::tracee::{Tracee, TraceeError, cannot_be_woken};
 use linux::kcmp;
 use linux::kernel;
 use linux::pagemap_scan::{IS_FILE, IS_PFNZERO, IS_WRITTEN, Part, Region};
@@ -115,11 +116,8 @@ impl PageTableSnapshot {
             self.zeros.add(region.start, region.end);
             if region.categories & IS_WRITTEN == 0 {
                 let categories = region.categories | IS_WRITTEN;
-                new.extend(before.others(region.start, region.end).map(|(start, end)| Region {
-                    start,
-                    end,
-                    categories,
-                }));
+                let unseen = before.others(region.start, region.end);
+                new.extend(unseen.map(|(start, end)| Region { start, end, categories }));
             }
         }
         if !new.is_empty() {
@@ -158,7 +156,7 @@ impl PageTableSnapshot {
         self.unknown.iter().any(|one| one.0 < end && start < one.1)
     }
 
-    fn found(&self, part: Part, all_of: u64) -> Result<(Vec<Region>, u64), Errno> {
+    fn found(&self, part: Part, all_of: u64) -> Found {
         if self.is_unknown(part.start, part.end) {
             return Err(Errno::EOPNOTSUPP);
         }
@@ -168,17 +166,17 @@ impl PageTableSnapshot {
     }
 
     /// Pages that existed at the last look.
-    pub fn present(&self, part: Part) -> Result<(Vec<Region>, u64), Errno> {
+    pub fn present(&self, part: Part) -> Found {
         self.found(part, 0)
     }
 
     /// Pages that were written before the last look.
-    pub fn written(&self, part: Part) -> Result<(Vec<Region>, u64), Errno> {
+    pub fn written(&self, part: Part) -> Found {
         self.found(part, IS_WRITTEN)
     }
 
     /// Pages that another round would give. This reads the marks again.
-    pub fn dirty(&self, part: Part) -> Result<(Vec<Region>, u64), Errno> {
+    pub fn dirty(&self, part: Part) -> Found {
         let is_empty =
             part.end - part.start >= RESERVED && self.within(part.start, part.end).next().is_none();
         if is_empty || self.is_unknown(part.start, part.end) {
@@ -190,7 +188,7 @@ impl PageTableSnapshot {
     }
 
     /// Pages of this round that were written again since. If this round did not clear the marks, none is reported.
-    pub fn written_again(&self, part: Part) -> Result<(Vec<Region>, u64), Errno> {
+    pub fn written_again(&self, part: Part) -> Found {
         if self.is_cleared { self.dirty(part) } else { Ok((Vec::new(), part.end)) }
     }
 
@@ -219,8 +217,7 @@ impl PageTableSnapshot {
 /// Stops a process for a moment. Returns `None` if one of its threads waits for something that takes long.
 fn stop(pid: i32) -> Result<Option<Tracee>, LiveError> {
     let tids = proc::tids(proc::live_tid(pid)).map_err(LiveError::proc("threads", pid))?;
-    let waits = |&tid: &i32| Stat::read(tid).is_ok_and(|stat| stat.field(3) == Some("D"));
-    let can_stop = || !tids.iter().take(ASKED).any(waits);
+    let can_stop = || !tids.iter().take(ASKED).any(|&tid| cannot_be_woken(tid));
     let mut times = 0;
     while !can_stop() {
         times += 1;
@@ -277,7 +274,7 @@ mod tests {
             (8, 9, IS_PRESENT | IS_FILE | IS_WRITTEN),
             (9, 12, IS_SWAPPED | IS_WRITTEN),
         ]);
-        let told = |found: Result<(Vec<Region>, u64), Errno>| ranges(&found.expect("ordinary pages").0);
+        let told = |found: Found| ranges(&found.expect("ordinary pages").0);
         assert_eq!(told(noted.written(part(5, 10, false))), [(5, 6), (8, 9), (9, 10)]);
         assert_eq!(told(noted.written(part(5, 10, true))), [(5, 6), (9, 10)]);
         assert_eq!(told(noted.present(part(0, 5, true))), [(1, 4), (4, 5)]);

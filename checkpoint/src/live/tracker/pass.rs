@@ -185,7 +185,6 @@ impl<E: From<LiveError>, F: FnMut(Change<'_>) -> Result<(), E>> Pass<'_, F> {
             };
             match looked {
                 Ok(until) => (at, replaced) = (until, 0),
-                Err(Failure::Each(error)) => return Err(error),
                 Err(Failure::Scan(Errno::EPERM)) if self.look == Look::Last => fresh = true,
                 Err(Failure::Scan(Errno::EPERM)) if replaced < MAX_REPLACED => {
                     fresh = true;
@@ -211,7 +210,7 @@ impl<E: From<LiveError>, F: FnMut(Change<'_>) -> Result<(), E>> Pass<'_, F> {
                 }
                 // The memory is gone, as the next round finds.
                 Err(Failure::Scan(Errno::ESRCH)) => return Ok(()),
-                Err(Failure::Scan(errno)) => return Err(self.failed("PAGEMAP_SCAN", at, errno)),
+                Err(failure) => return Err(self.error_of(failure, at)),
             }
         }
         self.carried(start, end);
@@ -304,10 +303,14 @@ impl<E: From<LiveError>, F: FnMut(Change<'_>) -> Result<(), E>> Pass<'_, F> {
 
     /// Gives the remaining armed pages, after a group of ranges or mappings.
     pub fn finish(&mut self) -> Result<(), E> {
-        self.read_armed().map_err(|failure| match failure {
+        self.read_armed().map_err(|failure| self.error_of(failure, 0))
+    }
+
+    fn error_of(&self, failure: Failure<E>, addr: u64) -> E {
+        match failure {
             Failure::Each(error) => error,
-            Failure::Scan(errno) => self.failed("PAGEMAP_SCAN", 0, errno),
-        })
+            Failure::Scan(errno) => self.failed("PAGEMAP_SCAN", addr, errno),
+        }
     }
 
     /// Gives pages that were armed just now, except for pages that were written again before their turn: these are
@@ -464,10 +467,7 @@ impl<E: From<LiveError>, F: FnMut(Change<'_>) -> Result<(), E>> Pass<'_, F> {
                 }
                 Look::Last => self.give(&found),
             };
-            given.map_err(|failure| match failure {
-                Failure::Each(error) => error,
-                Failure::Scan(errno) => self.failed("PAGEMAP_SCAN", at, errno),
-            })?;
+            given.map_err(|failure| self.error_of(failure, at))?;
             at = until;
             most = (most * 2).min(WINDOW);
         }

@@ -10,7 +10,7 @@ use linux::userfaultfd::{self, Tracking};
 use nix::errno::Errno;
 
 /// The pages that were found, and the address up to which the table was searched.
-type Found = Result<(Vec<Region>, u64), Errno>;
+pub type Found = Result<(Vec<Region>, u64), Errno>;
 
 /// The page table of one program. Its methods return what those of [`Scanner`] do.
 pub enum Table {
