@@ -118,7 +118,7 @@ impl Held {
                 sockets.insert(fstat(&descriptor)?.st_ino, descriptor);
             }
             match message.data.as_slice() {
-                SOCKETS => drop(send(holder.as_fd(), DONE, &[], &[], None)?),
+                SOCKETS => answer(holder.as_fd())?,
                 END => return Ok(Some(Held { holder, sockets })),
                 // The holder has just ended, or does not answer this user.
                 _ => return Ok(None),
@@ -133,7 +133,7 @@ impl Held {
 
     /// Tells the holder that the processes run and have all of the sockets.
     pub fn taken(self) {
-        let _ = send(self.holder.as_fd(), DONE, &[], &[], None);
+        let _ = answer(self.holder.as_fd());
     }
 }
 

@@ -231,14 +231,11 @@ fn whole_instructions(code: &[u8; 16]) -> Option<usize> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use linux::process_vm;
     use std::process::id;
 
     fn own() -> Vec<u8> {
         let auxv = std::fs::read("/proc/self/auxv").expect("auxv");
-        let (words, _) = auxv.as_chunks::<8>();
-        let words: Vec<u64> = words.iter().map(|word| u64::from_ne_bytes(*word)).collect();
-        let at = words.chunks_exact(2).find(|pair| pair[0] == 33).expect("a vDSO")[1];
+        let at = crate::bytes::auxiliary(&auxv, libc::AT_SYSINFO_EHDR).expect("a vDSO");
         let mut vdso = vec![0; VDSO_LEN];
         process_vm::read(id() as i32, at, &mut vdso).expect("read");
         vdso

@@ -7,11 +7,11 @@ use crate::image::marks::FileMark;
 use crate::inspect::marks::open_quietly;
 use linux::file_lock::others_have;
 use std::ffi::OsStr;
-use std::fs::{self, DirBuilder, File};
+use std::fs::{self, File};
 use std::io;
 use std::os::fd::AsFd;
 use std::os::unix::ffi::OsStrExt;
-use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt};
+use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::time::{SystemTime, UNIX_EPOCH};
 
@@ -57,7 +57,7 @@ impl Copies {
         if (found.dev(), found.ino()) != mark.id {
             return Err(io::ErrorKind::NotFound.into());
         }
-        DirBuilder::new().recursive(true).mode(0o700).create(&self.0)?;
+        super::disk::make_folder(&self.0)?;
         let mut copy = create(&self.place(&mark.path))?;
         if rustix::fs::ioctl_ficlone(&copy, &original).is_ok() {
             return Ok(true);

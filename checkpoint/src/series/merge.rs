@@ -13,6 +13,7 @@ use crate::image::stream::{Compress, Item, Options, StreamError, StreamReader, S
 use crate::ranges::Ranges;
 use std::collections::VecDeque;
 use std::io::{self, BufReader, Read};
+use std::ops::ControlFlow;
 use std::sync::Arc;
 
 /// Reads a part from its beginning, and hashes it.
@@ -208,7 +209,7 @@ impl Merged {
     }
 
     /// Reads one frame, and hands on what is wanted of it.
-    fn step(&mut self, out: &mut StreamWriter<Vec<u8>>) -> Result<Step, StreamError> {
+    fn step(&mut self, out: &mut StreamWriter<Vec<u8>>) -> Result<ControlFlow<()>, StreamError> {
         if let Some((round, frames, frame)) = &mut self.round {
             let item = frames.next()?;
             while let Some(FrameRange { start, end, .. }) =
@@ -235,7 +236,7 @@ impl Merged {
                     (self.process, self.then) = (then, None);
                     out.process(index)?;
                 }
-                (None, None) => return Ok(Step::End),
+                (None, None) => return Ok(ControlFlow::Break(())),
             }
         } else {
             match self.image.next()? {
@@ -248,13 +249,8 @@ impl Merged {
                 Item::State(_) => return Err(changed()),
             }
         }
-        Ok(Step::More)
+        Ok(ControlFlow::Continue(()))
     }
-}
-
-enum Step {
-    More,
-    End,
 }
 
 fn changed() -> StreamError {
@@ -268,11 +264,11 @@ impl Read for Merged {
             let mut bytes = std::mem::take(&mut self.ready).into_inner();
             bytes.clear();
             match self.step(&mut out).map_err(io::Error::other)? {
-                Step::More => {
+                ControlFlow::Continue(()) => {
                     std::mem::swap(&mut bytes, out.output());
                     self.out = Some(out);
                 }
-                Step::End => bytes = out.finish().map_err(io::Error::other)?.0,
+                ControlFlow::Break(()) => bytes = out.finish().map_err(io::Error::other)?.0,
             }
             self.ready = io::Cursor::new(bytes);
         }

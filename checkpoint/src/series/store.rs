@@ -16,7 +16,7 @@ use super::disk::{create, make_folder, open_plain, parse_name};
 
 use crate::image::streams::Input;
 use linux::file_lock;
-use nix::fcntl::{PosixFadviseAdvice, posix_fadvise};
+use nix::fcntl::{PosixFadviseAdvice::POSIX_FADV_DONTNEED, posix_fadvise};
 use serde::{Deserialize, Serialize};
 use std::fs::{self, File};
 use std::io::{self, Read, Write};
@@ -266,7 +266,7 @@ impl Draft {
     pub fn begin(folder: &Path) -> io::Result<Draft> {
         make_folder(folder)?;
         Copies::of_draft(folder).remove()?;
-        let file = create_draft(folder)?;
+        let file = create(&folder.join(DRAFT))?;
         // The lock tells that the part's writer lives. Some file systems have none.
         let _ = file_lock::whole(file.as_fd(), libc::LOCK_EX);
         Ok(Draft { folder: folder.into(), file, hasher: blake3::Hasher::new() })
@@ -290,7 +290,7 @@ impl Draft {
         let copies = Copies::of(&checkpoint.path());
         let write_manifest = || {
             Copies::of_draft(folder).commit(&copies)?;
-            let mut file = create_draft(folder)?;
+            let mut file = create(&draft)?;
             file.write_all(&serde_json::to_vec_pretty(&checkpoint.manifest)?)?;
             file.sync_all()?;
             let names = File::open(folder)?;
@@ -303,10 +303,6 @@ impl Draft {
     }
 }
 
-fn create_draft(folder: &Path) -> io::Result<File> {
-    create(&folder.join(DRAFT))
-}
-
 impl Write for Draft {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         let written = self.file.write(bytes)?;
@@ -315,12 +311,7 @@ impl Write for Draft {
         if steps > before / WRITTEN_AT_ONCE && before > MOST_CACHED {
             // This begins to write dirty pages, and drops those that are written by now. It is only advice.
             let length = (steps * WRITTEN_AT_ONCE - MOST_CACHED) as i64;
-            let _ = posix_fadvise(
-                &self.file,
-                MOST_CACHED as i64,
-                length,
-                PosixFadviseAdvice::POSIX_FADV_DONTNEED,
-            );
+            let _ = posix_fadvise(&self.file, MOST_CACHED as i64, length, POSIX_FADV_DONTNEED);
         }
         Ok(written)
     }

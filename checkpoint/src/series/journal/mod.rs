@@ -387,7 +387,7 @@ impl Writer {
     /// Reads this generation and the later ones, of which `last` is the last.
     pub fn read_back(&self, last: &Writer) -> io::Result<Journal> {
         let journal = Journal::of_writer(self.descriptor(), self.secret, self.mark)?;
-        match journal.end() == (last.mark, last.length) {
+        match journal.end == (last.mark, last.length) {
             true => Ok(journal),
             false => Err(io::Error::other("its journal is damaged")),
         }

@@ -2,9 +2,9 @@
 
 use super::header::{self, Header};
 use super::{Contents, Entry, FORMAT, FileId, HEADER, MOST_BYTES, Note, Origin, Secret, Touched, Undo};
+use crate::bytes::u32_at;
 use crate::image::codec;
 use crate::series::disk::Place;
-
 use linux::recorder::Label;
 use nix::sys::memfd::{MFdFlags, memfd_create};
 use std::collections::{BTreeSet, HashMap};
@@ -84,7 +84,7 @@ pub struct Journal {
     /// When the journal was last written, in seconds of Unix time, unless this process has the writer's descriptors.
     pub(super) left_at: Option<i64>,
     /// Mark and length of the last generation.
-    end: (u64, u64),
+    pub(super) end: (u64, u64),
     is_passing: bool,
 }
 
@@ -98,12 +98,12 @@ impl Journal {
             next = generation.next;
             journal.generations.push(generation);
         }
-        match journal.is_passing {
-            true => {
-                Err(io::Error::other("it is not known whether its last bytes have passed through a pipe"))
-            }
-            false => Ok(journal),
+        if journal.is_passing {
+            return Err(io::Error::other(
+                "it is not known whether its last bytes have passed through a pipe",
+            ));
         }
+        Ok(journal)
     }
 
     /// Adds the last bytes that a killed writer's recorder has, unless they have their entry
@@ -122,20 +122,19 @@ impl Journal {
         Ok(())
     }
 
-    pub(super) fn end(&self) -> (u64, u64) {
-        self.end
+    /// The notes of all generations, pending ones too.
+    pub(super) fn notes(&self) -> impl Iterator<Item = &Note> {
+        self.generations.iter().flat_map(|one| one.notes.iter().chain(&one.pending)).map(|(note, _)| note)
     }
 
     /// The writer's descriptors that have to stay open until the changes are taken back.
     pub fn descriptors(&self) -> BTreeSet<RawFd> {
-        let notes = self.generations.iter().flat_map(|one| one.notes.iter().chain(&one.pending));
-        let of_notes = notes.filter_map(|(note, _)| match note.undo {
+        let of_notes = self.notes().filter_map(|note| match note.undo {
             Undo::Make(_, Contents::Place(place)) => Some(place),
             _ => None,
         });
-        of_notes
-            .chain(self.generations.iter().flat_map(|one| &one.touched).filter_map(|one| one.place))
-            .collect()
+        let touched = self.generations.iter().flat_map(|one| &one.touched);
+        of_notes.chain(touched.filter_map(|one| one.place)).collect()
     }
 
     /// Reads a generation, and takes in its pipes.
@@ -208,7 +207,7 @@ impl Entries {
     /// The next entry, and the number of its bytes.
     fn next(&mut self) -> io::Result<Option<(Entry, usize)>> {
         let Some(header) = self.take(HEADER)? else { return Ok(None) };
-        let word = |at: usize| u32::from_le_bytes(std::array::from_fn(|byte| header[at + byte]));
+        let word = |at: usize| u32_at(&header, at);
         let (length, bytes) = (word(0) as usize, word(4) as usize);
         if length.max(bytes) as u64 > MOST_BYTES {
             return Ok(None);

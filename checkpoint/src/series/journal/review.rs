@@ -280,10 +280,13 @@ impl Review {
     }
 
     fn noted(&self) -> BTreeSet<PathBuf> {
-        let notes = self.journal.generations.iter().flat_map(|one| one.notes.iter().chain(&one.pending));
         let other =
             |note: &Note| if let Undo::Rename(from, _) = &note.undo { Some(from.into()) } else { None };
-        notes.flat_map(|(note, _)| [Some(note.path.clone().into()), other(note)]).flatten().collect()
+        self.journal
+            .notes()
+            .flat_map(|note| [Some(note.path.clone().into()), other(note)])
+            .flatten()
+            .collect()
     }
 
     /// Whether a job holds the journal's lock.

@@ -52,8 +52,7 @@ impl Journal {
         mut wanted: HashSet<FileId>,
         assume: &mut dyn FnMut(Option<UserIds>),
     ) -> io::Result<Undone> {
-        let notes = self.generations.iter().flat_map(|one| one.notes.iter().chain(&one.pending));
-        wanted.extend(notes.filter_map(|(note, _)| match &note.undo {
+        wanted.extend(self.notes().filter_map(|note| match &note.undo {
             Undo::Attributes(_, found) | Undo::Make(found, Contents::Place(_)) => Some(found.id),
             _ => None,
         }));
@@ -235,12 +234,8 @@ impl Undoing<'_> {
     }
 
     fn reopen(&self, place: &impl AsFd, flags: OFlag) -> Result<OwnedFd, Errno> {
-        openat(
-            &self.descriptors,
-            number(place).as_str(),
-            flags | OFlag::O_CLOEXEC | OFlag::O_NOCTTY,
-            Mode::empty(),
-        )
+        let flags = flags | OFlag::O_CLOEXEC | OFlag::O_NOCTTY;
+        openat(&self.descriptors, number(place).as_str(), flags, Mode::empty())
     }
 
     fn open_to_write(&mut self, place: &OwnedFd, is_given: bool) -> io::Result<File> {
@@ -293,13 +288,8 @@ impl Undoing<'_> {
         if let Some(old) = &old
             && Attributes::of(old)?.links > 0
         {
-            return Ok(linkat(
-                &self.descriptors,
-                number(old).as_str(),
-                AT_FDCWD,
-                path,
-                AtFlags::AT_SYMLINK_FOLLOW,
-            )?);
+            let flags = AtFlags::AT_SYMLINK_FOLLOW;
+            return Ok(linkat(&self.descriptors, number(old).as_str(), AT_FDCWD, path, flags)?);
         }
         let place = match former.kind() {
             libc::S_IFREG => self.make_regular(path, old, &stored.read()?)?,
