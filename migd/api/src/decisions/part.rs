@@ -35,7 +35,7 @@ impl Record {
         for process in &mut processes {
             process.node = new(process.node);
             process.home = process.home.map(new);
-            process.allowed.iter_mut().for_each(|node| *node = new(*node));
+            process.allowed.iter_mut().chain(&mut process.avoided).for_each(|node| *node = new(*node));
         }
         under_way.retain(|one| new(one.from) < kept.len() || new(one.to) < kept.len());
         for one in &mut under_way {
@@ -79,7 +79,7 @@ mod tests {
     fn what_was_decided_can_still_be_told_and_decided_again() {
         let node = |index: usize| Node {
             name: format!("n{index}"),
-            runnable: if index == 300 { 0.0 } else { 3.0 },
+            runnable: if matches!(index, 200 | 300) { 0.0 } else { 3.0 },
             mem_total_bytes: 8 << 30,
             mem_available_bytes: 7 << 30,
             ..Node::default()
@@ -87,6 +87,7 @@ mod tests {
         let process = |pid| Process {
             pid,
             node: 500,
+            avoided: vec![200],
             demand: 1.0,
             cpu_ms: 60_000,
             age_ms: 60_000,
@@ -106,6 +107,7 @@ mod tests {
         assert!(part.cluster.nodes.len() < 30 && part.nodes_known == 1000, "{}", part.cluster.nodes.len());
         assert!(whole.sentences().eq(part.sentences()));
         assert!(part.sentences().any(|(_, sentence)| sentence.starts_with("move to n300")));
+        assert_eq!(part.cluster.nodes[part.cluster.processes[0].avoided[0]].name, "n200");
         let mut again = Simulation::default();
         again.add(&part, &[]).expect("no change");
         assert_eq!((again.moments_in_part, again.moves_before), (1, 1), "{again:?}");
