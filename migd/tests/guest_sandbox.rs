@@ -191,7 +191,7 @@ fn move_in(victim: &Victim) -> (Guest, Tracee) {
         Sandbox::start(Path::new(env!("CARGO_BIN_EXE_migd")), device, &setup).expect("a sandbox");
     let pid = sandbox.spawn(std::slice::from_ref(&image)).expect("a leader")[0];
 
-    let mut tracee = Tracee::adopt(pid).expect("adopts");
+    let mut tracee = Tracee::freeze(pid).expect("adopts");
     let avoid: Vec<(u64, u64)> = image.mm.vmas.iter().map(|vma| (vma.start, vma.end)).collect();
     tracee.install_stub(&avoid).expect("a stub");
     let mut rebuild =

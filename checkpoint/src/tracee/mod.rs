@@ -203,11 +203,6 @@ impl Tracee {
         }
     }
 
-    /// Freezes a process that was just made to be filled, like [`Tracee::freeze`].
-    pub fn adopt(pid: i32) -> Result<Tracee, TraceeError> {
-        Tracee::freeze(pid)
-    }
-
     /// PID of the process; if its leader has ended, the TID of another thread ([`linux::proc::live_tid`]).
     pub fn pid(&self) -> i32 {
         self.pid

@@ -27,7 +27,7 @@ pub use decide::decide;
 pub use decision::{Action, Candidate, Decision, Numbers, Placement, Reason};
 pub use learning::move_outcomes::MoveOutcomes;
 pub use learning::returns::Returns;
-pub use learning::runtime_history::{Expectation, Habits};
+pub use learning::runtime_history::Habits;
 pub use place::place;
 pub use replay::{Difference, Replay, replay};
 pub use sane::implausible;

@@ -124,7 +124,7 @@ fn rebuild_all<R: Read>(
     let (clocks, for_children) = clocks::continue_from(&images[0])?;
     let root = shell::spawn(images[0].pid, &images[0].files, |keep| here.set_up_root(images, keep))?;
     drop(for_children);
-    let root = Tracee::adopt(root).inspect_err(|_| {
+    let root = Tracee::freeze(root).inspect_err(|_| {
         let _ = wait::kill(root, libc::SIGKILL);
     })?;
     let pid = root.pid();

@@ -65,15 +65,6 @@ struct Command {
     seen: u64,
 }
 
-/// The estimate for a run.
-#[derive(Debug, Clone, Copy, PartialEq)]
-pub struct Expectation {
-    /// CPU time in all, ms of a standard CPU.
-    pub cpu_ms: u64,
-    /// The longest of the last runs ÷ the shortest.
-    pub spread: f64,
-}
-
 impl Habits {
     /// Records that a run of this command has ended, after so much CPU time (ms of a standard CPU).
     pub fn remember(&mut self, command: &str, cpu_ms: u64) {
@@ -130,13 +121,13 @@ impl Habits {
         self.seen
     }
 
-    /// The estimate for the next run of this command, if the last runs agree.
-    pub fn expect(&self, command: &str) -> Option<Expectation> {
+    /// The CPU time that the next run of this command will need (ms of a standard CPU), if the last runs agree.
+    pub fn expect(&self, command: &str) -> Option<u64> {
         let runs = &self.commands.get(&hash(command))?.runs;
         let (least, most) = (runs.iter().min()?, runs.iter().max()?);
         let spread = *most as f64 / (*least).max(1) as f64;
         let agree = runs.len() >= LEAST_RUNS && spread <= AGREE;
-        agree.then(|| Expectation { cpu_ms: mean(runs), spread })
+        agree.then(|| mean(runs))
     }
 }
 
@@ -163,14 +154,12 @@ mod tests {
             assert_eq!(habits.expect("render a"), None, "too few runs");
         }
         habits.remember("render a", 64_000);
-        let expected = habits.expect("render a").expect("three that agree");
-        assert_eq!(expected.cpu_ms, 62_000);
-        assert!((1.06..1.07).contains(&expected.spread));
+        assert_eq!(habits.expect("render a"), Some(62_000));
         assert_eq!(habits.expect("render b"), None);
         habits.remember("render a", 200);
         assert_eq!(habits.expect("render a"), None, "one run was quite different");
         (0..RUNS).for_each(|_| habits.remember("render a", 90_000));
-        assert_eq!(habits.expect("render a").map(|expected| expected.cpu_ms), Some(90_000), "new habits");
+        assert_eq!(habits.expect("render a"), Some(90_000), "new habits");
     }
 
     #[test]
@@ -210,6 +199,6 @@ mod tests {
     fn absurd_figures_do_no_harm() {
         let mut habits = Habits::default();
         (0..9).for_each(|_| habits.remember("", u64::MAX));
-        assert_eq!(habits.expect("").map(|expected| expected.cpu_ms), Some(u64::MAX));
+        assert_eq!(habits.expect(""), Some(u64::MAX));
     }
 }

@@ -83,7 +83,7 @@ impl Program {
 
     /// Looks up what earlier runs of the command have needed, and how similar programs have fared away from home.
     pub fn expect(&mut self, uid: u32, habits: &Habits) {
-        self.expected_cpu_ms = habits.expect(&self.work(uid)).map(|expected| expected.cpu_ms);
+        self.expected_cpu_ms = habits.expect(&self.work(uid));
         self.away_rate = habits.away_rate(&self.like(uid));
     }
 

@@ -73,7 +73,7 @@ pub fn make(seed: u64, told: Told) -> (Hardware, Vec<Job>) {
         let cpu_ms = length_ms(&mut dice, *command);
         let expected_cpu_ms = match told {
             Told::Nothing => None,
-            Told::Habits => habits.expect(&format!("{name}")).map(|expected| expected.cpu_ms),
+            Told::Habits => habits.expect(&format!("{name}")),
             Told::Mean => before.iter().sum::<u64>().checked_div(before.len() as u64),
             Told::Truth => Some(cpu_ms),
         };

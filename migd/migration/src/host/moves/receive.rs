@@ -341,7 +341,7 @@ fn rebuild(host: &mut Host, epoch: u64) -> anyhow::Result<Vec<Built>> {
         pids
     };
     for (image, pid) in images.iter().zip(pids) {
-        let mut tracee = Tracee::adopt(pid).context("adopting a guest's process")?;
+        let mut tracee = Tracee::freeze(pid).context("adopting a guest's process")?;
         let avoid: Vec<(u64, u64)> = image.mm.vmas.iter().map(|vma| (vma.start, vma.end)).collect();
         tracee.install_stub(&avoid).context("mapping the stub")?;
         outlive_parent(&mut tracee)?;

@@ -49,7 +49,7 @@ enum Copy {
     Runs,
     /// The guest runs on when its host hears home again.
     Paused,
-    FrozenFiles,
+    Frozen,
 }
 
 const TICK: Duration = Duration::from_millis(10);
@@ -312,7 +312,7 @@ impl World {
                 }
                 SourceAction::TellConverged => self.tell(Party::Source, HomeEvent::Converged),
                 SourceAction::FreezeAndSend => {
-                    self.at_source = Copy::FrozenFiles;
+                    self.at_source = Copy::Frozen;
                     let failed = self.fails();
                     let result = if failed { SourceEvent::SendFailed } else { SourceEvent::Sent };
                     let delay = self.latency();
@@ -327,7 +327,7 @@ impl World {
                 SourceAction::Thaw => self.at_source = Copy::Runs,
                 SourceAction::TellSent => self.tell(Party::Source, HomeEvent::Sent),
                 SourceAction::TellFailed => self.tell(Party::Source, HomeEvent::SourceFailed),
-                SourceAction::Suspend => self.at_source = Copy::FrozenFiles,
+                SourceAction::Suspend => self.at_source = Copy::Frozen,
                 SourceAction::Discard => self.at_source = Copy::None,
                 SourceAction::Ignore(_) => {}
             }
@@ -343,13 +343,13 @@ impl World {
                 }
                 TargetAction::TellPrepared => self.tell(Party::Target, HomeEvent::Prepared),
                 TargetAction::TellReady => {
-                    self.at_target = Copy::FrozenFiles;
+                    self.at_target = Copy::Frozen;
                     self.tell(Party::Target, HomeEvent::Ready);
                 }
                 TargetAction::Release => self.at_target = Copy::Runs,
                 TargetAction::TellRunning => self.tell(Party::Target, HomeEvent::Running),
                 TargetAction::TellFailed => self.tell(Party::Target, HomeEvent::TargetFailed),
-                TargetAction::Suspend => self.at_target = Copy::FrozenFiles,
+                TargetAction::Suspend => self.at_target = Copy::Frozen,
                 TargetAction::Discard => self.at_target = Copy::None,
                 TargetAction::Ignore(_) => {}
             }

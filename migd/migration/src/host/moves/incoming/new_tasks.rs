@@ -83,7 +83,7 @@ impl Tasks for NewTasks {
 
 /// Traces a task, so that memory can be placed in it.
 fn adopt(outside: i32, avoid: &[(u64, u64)]) -> anyhow::Result<Tracee> {
-    let mut tracee = Tracee::adopt(outside).context("adopting the guest's process")?;
+    let mut tracee = Tracee::freeze(outside).context("adopting the guest's process")?;
     tracee.install_stub(avoid).context("mapping the stub")?;
     Ok(tracee)
 }
