@@ -85,15 +85,7 @@ impl Owners {
                 owner
             }
         };
-        // prlimit(2) would need `CAP_SYS_RESOURCE`. The file has a line for each resource, with the soft limit from column 26 on.
-        let limits = peer
-            .pid()
-            .and_then(|pid| std::fs::read_to_string(format!("/proc/{pid}/limits")).ok())
-            .unwrap_or_default();
-        let soft = |resource: u32| {
-            let word = limits.lines().nth(resource as usize + 1)?.get(26..)?.split(' ').next()?;
-            Some((resource, word.parse().unwrap_or(libc::RLIM_INFINITY)))
-        };
+        let soft = |resource| Some((resource, linux::proc::limits::of(peer.pid()?, resource)?.0));
         Ok(Owner { limits: PASSED_LIMITS.into_iter().filter_map(soft).collect(), ..owner })
     }
 }

@@ -393,7 +393,7 @@ fn read_outside(known: &ProcessFacts, family: &Family) -> Result<Outside, DumpEr
 
 /// A small file of `/proc/PID` without its line's end; empty if it cannot be read.
 fn text(pid: i32, name: &str) -> String {
-    String::from_utf8_lossy(&proc::read(pid, name).unwrap_or_default()).trim().to_string()
+    proc::text(pid, name).unwrap_or_default().trim().to_string()
 }
 
 fn status(pid: i32) -> Result<Status, DumpError> {

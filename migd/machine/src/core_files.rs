@@ -24,12 +24,7 @@ pub fn are_allowed_by(limit: u64) -> bool {
 
 /// Whether a process of this node has such a limit.
 pub fn are_wanted_by(pid: i32) -> bool {
-    // prlimit(2) of another user's process needs CAP_SYS_RESOURCE, which containers lack.
-    let limits = linux::proc::read(pid, "limits").unwrap_or_default();
-    let limits = String::from_utf8_lossy(&limits);
-    let soft =
-        limits.lines().find_map(|line| line.strip_prefix("Max core file size")?.split_whitespace().next());
-    soft.is_some_and(|soft| soft.parse().map_or(true, are_allowed_by))
+    linux::proc::limits::of(pid, libc::RLIMIT_CORE).is_some_and(|(soft, _)| are_allowed_by(soft))
 }
 
 /// Where a kernel puts core files.

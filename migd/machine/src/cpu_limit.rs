@@ -6,6 +6,7 @@
 
 use crate::process;
 use checkpoint::image::ProcessImage;
+use linux::proc::limits;
 use serde::{Deserialize, Serialize};
 
 /// The CPU time that a process has used in other tasks.
@@ -26,7 +27,8 @@ impl Elsewhere {
 
     /// Signals the process `pid` if it has reached a limit. To be called about once a second.
     pub fn enforce_limit(&mut self, pid: i32) {
-        let Some(limits) = (self.ms > 0).then(|| limits_of(pid)).flatten() else { return };
+        let limits = (self.ms > 0).then(|| limits::of(pid, libc::RLIMIT_CPU)).flatten();
+        let Some(limits) = limits.filter(|(soft, _)| *soft != libc::RLIM_INFINITY) else { return };
         if let Some(signal) = process::usage(pid).and_then(|usage| self.signal(usage.cpu_ms, limits)) {
             // The process may have ended.
             let _ = linux::wait::kill(pid, signal);
@@ -41,13 +43,6 @@ impl Elsewhere {
         (whole_s >= soft_s && std::mem::replace(&mut self.warned_s, whole_s) < whole_s)
             .then_some(libc::SIGXCPU)
     }
-}
-
-/// Soft and hard limit, s; `None`: there is none. prlimit(2) would need `CAP_SYS_RESOURCE` for another user's process.
-fn limits_of(pid: i32) -> Option<(u64, u64)> {
-    let text = String::from_utf8(linux::proc::read(pid, "limits").ok()?).ok()?;
-    let mut words = text.lines().find_map(|line| line.strip_prefix("Max cpu time"))?.split_ascii_whitespace();
-    Some((words.next()?.parse().ok()?, words.next()?.parse().unwrap_or(u64::MAX)))
 }
 
 #[cfg(test)]

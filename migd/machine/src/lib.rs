@@ -73,9 +73,9 @@ impl Machine {
 
     /// Finds the control groups of another process, or of this one.
     pub fn of(pid: Option<i32>) -> Machine {
-        let theirs = pid.and_then(|pid| fs::read_to_string(format!("/proc/{pid}/cgroup")).ok());
-        let groups = theirs.or_else(|| fs::read_to_string("/proc/self/cgroup").ok()).unwrap_or_default();
-        let mounts = fs::read_to_string("/proc/self/mountinfo").unwrap_or_default();
+        let theirs = pid.and_then(|pid| linux::proc::text(pid, "cgroup").ok());
+        let groups = theirs.or_else(|| linux::proc::text("self", "cgroup").ok()).unwrap_or_default();
+        let mounts = linux::proc::text("self", "mountinfo").unwrap_or_default();
         let folders = |controller| Machine::folders(&mounts, &groups, controller);
         Machine {
             cpu_groups: folders("cpu"),
@@ -217,7 +217,7 @@ fn number(folder: &Path, name: &str) -> Option<u64> {
 /// The daemon's own control group in the hierarchy that has this controller. An empty name stands for the
 /// hierarchy of version 2.
 pub fn own_group(controller: &str) -> Option<PathBuf> {
-    let groups = fs::read_to_string("/proc/self/cgroup").ok()?;
+    let groups = linux::proc::text("self", "cgroup").ok()?;
     let path = group_path(&groups, controller)?;
     let own = group_root(controller)?.join(path.trim_start_matches('/'));
     own.is_dir().then_some(own)
@@ -225,13 +225,13 @@ pub fn own_group(controller: &str) -> Option<PathBuf> {
 
 /// The mount point of the hierarchy that has this controller.
 pub fn group_root(controller: &str) -> Option<PathBuf> {
-    group_mount(&fs::read_to_string("/proc/self/mountinfo").ok()?, controller)
+    group_mount(&linux::proc::text("self", "mountinfo").ok()?, controller)
 }
 
 /// The file whose line `oom_kill` counts kills for lack of memory among processes in these groups (the text of
 /// `/proc/PID/cgroup`), and among as few others as possible.
 pub fn count_of_kills(groups: &str) -> PathBuf {
-    let mounts = fs::read_to_string("/proc/self/mountinfo").unwrap_or_default();
+    let mounts = linux::proc::text("self", "mountinfo").unwrap_or_default();
     let nearest = |(controller, name): (&str, &str)| {
         let folders = upwards(&group_mount(&mounts, controller)?, &group_path(groups, controller)?);
         folders.iter().map(|folder| folder.join(name)).find(|file| file.exists())

@@ -234,7 +234,7 @@ fn place_all(daemon: &Daemon) -> io::Result<()> {
 }
 
 fn is_in_our_group(pid: i32) -> bool {
-    fs::read_to_string(format!("/proc/{pid}/cgroup")).is_ok_and(|groups| groups.contains(GROUP))
+    linux::proc::text(pid, "cgroup").is_ok_and(|groups| groups.contains(GROUP))
 }
 
 #[cfg(test)]
@@ -276,7 +276,7 @@ mod tests {
         let Ok(way) = Way::find(None) else { return skips::skip_this("no right to do it here") };
         let mut child = std::process::Command::new("sleep").arg("60").spawn().expect("sleep runs");
         let pid = child.id() as i32;
-        let groups = || fs::read_to_string(format!("/proc/{pid}/cgroup")).unwrap_or_default();
+        let groups = || linux::proc::text(pid, "cgroup").unwrap_or_default();
         let before = groups();
         let there = way.place(&[pid], true);
         let placed = groups();

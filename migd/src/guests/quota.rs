@@ -39,7 +39,7 @@ impl Quotas {
 
     /// Whether a process is in one of the groups.
     pub fn holds(&self, pid: i32) -> bool {
-        fs::read_to_string(format!("/proc/{pid}/cgroup")).is_ok_and(|groups| groups.contains(&self.marker))
+        linux::proc::text(pid, "cgroup").is_ok_and(|groups| groups.contains(&self.marker))
     }
 
     /// Puts these jobs into their groups, and removes the groups that have no process left.

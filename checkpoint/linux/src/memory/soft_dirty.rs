@@ -101,7 +101,7 @@ impl SoftDirty {
             if end - start >= LARGE {
                 let used = match &mut used {
                     Some(used) => used,
-                    none => none.insert(populated(&fs::read_to_string(format!("/proc/{}/smaps", self.pid))?)),
+                    none => none.insert(populated(&crate::proc::text(self.pid, "smaps")?)),
                 };
                 match used.iter().any(|one| one.0 < end && start < one.1) {
                     true if end - start > MOST => look.left.push((start, end)),

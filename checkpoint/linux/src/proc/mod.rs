@@ -3,6 +3,7 @@
 pub mod bookmark;
 pub mod elf;
 pub mod fdinfo;
+pub mod limits;
 pub mod mapping;
 pub mod maps;
 pub mod status;
@@ -20,6 +21,12 @@ use std::time::Duration;
 /// Reads the file `/proc/PID/NAME`.
 pub fn read(pid: i32, name: &str) -> io::Result<Vec<u8>> {
     read_all(fs::File::open(format!("/proc/{pid}/{name}"))?)
+}
+
+/// Reads a file of a PID or of `self` as text. Names of processes, files and mounts may have bytes that are not UTF-8, which are replaced.
+pub fn text(process: impl std::fmt::Display, name: &str) -> io::Result<String> {
+    let bytes = read_all(fs::File::open(format!("/proc/{process}/{name}"))?)?;
+    Ok(String::from_utf8(bytes).unwrap_or_else(|odd| String::from_utf8_lossy(odd.as_bytes()).into_owned()))
 }
 
 fn read_all(mut file: fs::File) -> io::Result<Vec<u8>> {
@@ -231,5 +238,15 @@ mod tests {
     fn a_further_thread_is_no_process() {
         let found = std::thread::spawn(|| super::process_of(nix::unistd::gettid().as_raw())).join();
         assert_eq!(found.expect("ends"), std::process::id() as i32);
+    }
+
+    #[test]
+    fn a_name_that_is_not_utf8_hides_no_other_line() {
+        let named = std::thread::spawn(|| {
+            nix::sys::prctl::set_name(c"caf\xe9").expect("named");
+            super::text("thread-self", "status")
+        });
+        let status = named.join().expect("ends").expect("text");
+        assert!(status.starts_with("Name:\tcaf\u{fffd}\n") && status.contains("\nPPid:"), "{status}");
     }
 }

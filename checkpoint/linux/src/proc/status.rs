@@ -112,7 +112,7 @@ pub struct Stat(String);
 impl Stat {
     /// Reads the file of a process or a thread.
     pub fn read(pid: i32) -> io::Result<Stat> {
-        Ok(Stat::parse(&String::from_utf8_lossy(&read(pid, "stat")?)))
+        Ok(Stat::parse(&super::text(pid, "stat")?))
     }
 
     /// Takes the text of the file.

@@ -116,7 +116,7 @@ pub fn cpus_in_use(pids: &[i32]) -> Vec<usize> {
     // Fields of proc_pid_stat(5).
     let (state, processor) = (3, 39);
     let of_thread = |pid: i32, tid: i32| {
-        let stat = Stat::parse(&String::from_utf8_lossy(&proc::read(pid, &format!("task/{tid}/stat")).ok()?));
+        let stat = Stat::parse(&proc::text(pid, &format!("task/{tid}/stat")).ok()?);
         stat.number(processor).filter(|_| stat.field(state) == Some("R")).map(|cpu| cpu as usize)
     };
     let threads =

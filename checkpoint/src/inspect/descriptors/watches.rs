@@ -161,7 +161,7 @@ impl Mounts {
 
 fn mounts_of(device: u64) -> Vec<File> {
     let wanted = format!("{}:{}", libc::major(device), libc::minor(device));
-    let mounts = fs::read_to_string("/proc/self/mountinfo").unwrap_or_default();
+    let mounts = linux::proc::text("self", "mountinfo").unwrap_or_default();
     let open = |line: &str| {
         // proc_pid_mountinfo(5): id, parent, major:minor, root, mount point.
         let words: Vec<&str> = line.split_ascii_whitespace().collect();

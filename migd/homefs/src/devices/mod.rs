@@ -260,7 +260,7 @@ impl Devices {
         };
         let has_one_kind_of_mount = || {
             let mount = statx::statx(folder, c"", libc::AT_EMPTY_PATH, libc::STATX_MNT_ID).ok()?.stx_mnt_id;
-            let mounts = String::from_utf8_lossy(&linux::proc::read(pid, "mountinfo").ok()?).into_owned();
+            let mounts = linux::proc::text(pid, "mountinfo").ok()?;
             // The fields of proc_pid_mountinfo(5): the mount, its device, its flags.
             let mounts = || {
                 mounts.lines().filter_map(|line| {

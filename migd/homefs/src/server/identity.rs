@@ -5,6 +5,7 @@
 //! a host can do at home what the job's user could, and no more.
 
 use linux::as_user::UserIds;
+use linux::proc::status::Status;
 use linux::rights::Rights;
 use nix::errno::Errno;
 use parking_lot::RwLock;
@@ -90,16 +91,13 @@ impl Identity {
     /// Whether a thread belongs to the job: to a deputy, or to a descendant of one.
     pub fn is_related(&self, thread: i32) -> bool {
         let family = self.family();
-        let number = |pid: i32, key: &str| -> Option<i32> {
-            let status = std::fs::read_to_string(format!("/proc/{pid}/status")).ok()?;
-            status.lines().find_map(|line| line.strip_prefix(key))?.trim().parse().ok()
-        };
-        let mut pid = number(thread, "Tgid:");
+        let number = |pid, key| Some(Status::read(pid).ok()?.decimal(key)? as i32);
+        let mut pid = number(thread, "Tgid");
         // No process has so many ancestors.
         for _ in 0..MAX_PARENTS {
             match pid {
                 Some(known) if family.contains(&known) => return true,
-                Some(other) if other > 1 => pid = number(other, "PPid:"),
+                Some(other) if other > 1 => pid = number(other, "PPid"),
                 _ => return false,
             }
         }

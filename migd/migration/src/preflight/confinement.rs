@@ -25,8 +25,7 @@ const CONTROLLERS: [&str; 5] = ["", "memory", "cpu", "pids", "blkio"];
 
 /// The blockers of a process and its descendants, which follow it. `guest_group`: the setting of this node.
 pub fn blockers(pids: &[i32], guest_group: Option<&Path>) -> Vec<Blocker> {
-    let text =
-        |pid, name| String::from_utf8_lossy(&linux::proc::read(pid, name).unwrap_or_default()).into_owned();
+    let text = |pid, name| linux::proc::text(pid, name).unwrap_or_default();
     let own = std::process::id() as i32;
     let mut seen = HashSet::from([text(own, "cgroup"), text(own, "attr/current")]);
     let (mut cores, mut found) = (CorePattern::here().needs_home(), Vec::new());
@@ -48,7 +47,7 @@ pub fn blockers(pids: &[i32], guest_group: Option<&Path>) -> Vec<Blocker> {
 
 /// The control group of version 2 that a process is in, unless this process is in it too.
 pub fn other_group(pid: i32) -> Option<fs::File> {
-    let path = |pid: &str| machine::group_path(&fs::read_to_string(format!("/proc/{pid}/cgroup")).ok()?, "");
+    let path = |pid: &str| machine::group_path(&linux::proc::text(pid, "cgroup").ok()?, "");
     let theirs = path(&pid.to_string()).filter(|theirs| Some(theirs) != path("self").as_ref())?;
     fs::File::open(machine::group_root("")?.join(theirs.trim_start_matches('/'))).ok()
 }
@@ -82,7 +81,7 @@ fn confining(label: &str) -> Option<String> {
 /// Describes a limit of these groups (the text of `/proc/PID/cgroup`) that is not the node's.
 fn own_limit(groups: &str, guest_group: Option<&Path>) -> Option<String> {
     let (mounts, ours) =
-        (fs::read_to_string("/proc/self/mountinfo").ok()?, fs::read_to_string("/proc/self/cgroup").ok()?);
+        (linux::proc::text("self", "mountinfo").ok()?, linux::proc::text("self", "cgroup").ok()?);
     let folders = |groups| {
         CONTROLLERS.into_iter().flat_map(|name| Machine::folders(&mounts, groups, name)).collect::<Vec<_>>()
     };

@@ -117,7 +117,7 @@ impl Stay {
             return *self.home.shortage.lock() = None;
         };
         let init = self.process_table.lock().init;
-        let groups = std::fs::read_to_string(format!("/proc/{}/cgroup", guest));
+        let groups = linux::proc::text(guest, "cgroup");
         let census = Census::of(init);
         let mut shortage = self.home.shortage.lock();
         if shortage.as_mut().is_none_or(|known| known.renew(&census))

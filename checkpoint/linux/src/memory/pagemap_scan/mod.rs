@@ -199,8 +199,7 @@ impl Scanner {
             return entries::regions(&self.pagemap, start, end, told);
         }
         let pid = self.pid;
-        let read =
-            || std::fs::read_to_string(format!("/proc/{pid}/smaps")).map(|text| entries::populated(&text));
+        let read = || crate::proc::text(pid, "smaps").map(|text| entries::populated(&text));
         let known = match self.populated.take() {
             Some(known) => known,
             None => read().map_err(|error| error.raw_os_error().map_or(Errno::EIO, Errno::from_raw))?,

@@ -17,7 +17,7 @@ use super::tree::{AsksHome, NODE, look};
 
 /// The device number of the home file system that the process `pid` sees, as its mappings have it (proc(5)).
 pub fn device_of(pid: i32) -> io::Result<u64> {
-    let mounts = std::fs::read_to_string(format!("/proc/{pid}/mountinfo"))?;
+    let mounts = linux::proc::text(pid, "mountinfo")?;
     let device = mounts.lines().find_map(|line| {
         let (mount, file_system) = line.split_once(" - ")?;
         let (major, minor) = mount.split(' ').nth(2)?.split_once(':')?;

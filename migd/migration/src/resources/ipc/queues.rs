@@ -32,6 +32,7 @@ pub fn call_queue(job: &Job, deputy: i32, caller: &Rights, request: QueueRequest
         return Err(AT_HOME_ONLY);
     }
     // The kernel judges a new queue by the limit of the process that makes it.
+    let limit_of = |pid| linux::proc::limits::of(pid, libc::RLIMIT_MSGQUEUE);
     if matches!(request, QueueRequest::Open { flags, .. } if flags & libc::O_CREAT != 0)
         && limit_of(deputy) != limit_of(std::process::id() as i32)
     {
@@ -39,12 +40,6 @@ pub fn call_queue(job: &Job, deputy: i32, caller: &Rights, request: QueueRequest
     }
     let view = job.view.as_deref().ok_or(Errno::EBADF)?;
     caller.act(|| carry_out(view, request)).map_err(|_| AT_HOME_ONLY)?
-}
-
-/// The line of `RLIMIT_MSGQUEUE`. prlimit(2) would need `CAP_SYS_RESOURCE`.
-fn limit_of(pid: i32) -> Option<Vec<u8>> {
-    let limits = linux::proc::read(pid, "limits").ok()?;
-    limits.split(|&byte| byte == b'\n').find(|line| line.starts_with(b"Max msgqueue")).map(<[u8]>::to_vec)
 }
 
 /// Runs in a thread of its own.

@@ -41,11 +41,7 @@ fn has_private_pipe(call: &Call, hooks: &dyn SupervisorHooks) -> bool {
         return false;
     };
     let has_it = |&pid: &i32| proc::fds(pid).into_iter().any(|fd| name(pid, fd).as_ref() == Some(&pipe));
-    let limits = proc::read(call.tid, "limits").unwrap_or_default();
-    let is_free = |line: &str| {
-        line.strip_prefix("Max file size").is_some_and(|soft| soft.trim_start().starts_with("unlimited"))
-    };
-    String::from_utf8_lossy(&limits).lines().any(is_free)
+    proc::limits::of(call.tid, libc::RLIMIT_FSIZE).is_some_and(|(soft, _)| soft == libc::RLIM_INFINITY)
         && hooks.all_guests().into_iter().filter(has_it).eq([call.tid])
 }
 

@@ -131,7 +131,7 @@ pub fn on_new_socket(call: &Call, hooks: &dyn SupervisorHooks) -> Outcome {
 }
 
 fn has_glibc(tid: i32) -> bool {
-    proc::read(tid, "maps").is_ok_and(|maps| String::from_utf8_lossy(&maps).contains("/libc.so.6"))
+    proc::text(tid, "maps").is_ok_and(|maps| maps.contains("/libc.so.6"))
 }
 
 /// The list for which a call asks, if its socket is one of rtnetlink(7).
