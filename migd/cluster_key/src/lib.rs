@@ -243,34 +243,33 @@ impl ClusterKey {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use rustls::{ClientConnection, Connection, ServerConnection};
     use std::os::unix::fs::PermissionsExt;
+
+    fn pass(from: &mut Connection, to: &mut Connection) -> Result<(), rustls::Error> {
+        let mut bytes = Vec::new();
+        while from.wants_write() {
+            from.write_tls(&mut bytes).expect("to memory");
+        }
+        let mut rest = bytes.as_slice();
+        while !rest.is_empty() {
+            to.read_tls(&mut rest).expect("from memory");
+            to.process_new_packets()?;
+        }
+        Ok(())
+    }
 
     /// Makes a handshake in memory. The result is the first error of either side.
     fn shake(server: &ClusterKey, client: &ClusterKey) -> Result<(), rustls::Error> {
-        let mut server =
-            rustls::ServerConnection::new(server.server_config().expect("config")).expect("server");
-        let mut client =
-            rustls::ClientConnection::new(client.client_config().expect("config"), server_name())
-                .expect("client");
+        let mut server: Connection =
+            ServerConnection::new(server.server_config().expect("config")).expect("server").into();
+        let mut client: Connection =
+            ClientConnection::new(client.client_config().expect("config"), server_name())
+                .expect("client")
+                .into();
         for _ in 0..8 {
-            let mut bytes = Vec::new();
-            while client.wants_write() {
-                client.write_tls(&mut bytes).expect("to memory");
-            }
-            let mut rest = bytes.as_slice();
-            while !rest.is_empty() {
-                server.read_tls(&mut rest).expect("from memory");
-                server.process_new_packets()?;
-            }
-            let mut bytes = Vec::new();
-            while server.wants_write() {
-                server.write_tls(&mut bytes).expect("to memory");
-            }
-            let mut rest = bytes.as_slice();
-            while !rest.is_empty() {
-                client.read_tls(&mut rest).expect("from memory");
-                client.process_new_packets()?;
-            }
+            pass(&mut client, &mut server)?;
+            pass(&mut server, &mut client)?;
         }
         if client.is_handshaking() || server.is_handshaking() {
             return Err(rustls::Error::HandshakeNotComplete);

@@ -73,14 +73,16 @@ impl Daemon {
         }
     }
 
+    /// A command that finds this daemon, and has no input.
+    pub fn command(&self, program: &str) -> Command {
+        let mut command = Command::new(program);
+        command.env("MIGD_SOCKET", &self.socket).stdin(Stdio::null());
+        command
+    }
+
     /// Runs a tool against this daemon.
     pub fn run(&self, program: &str, args: &[&str]) -> Output {
-        Command::new(program)
-            .args(args)
-            .env("MIGD_SOCKET", &self.socket)
-            .stdin(Stdio::null())
-            .output()
-            .expect("runs")
+        self.command(program).args(args).output().expect("runs")
     }
 }
 
@@ -133,13 +135,8 @@ fn serve(stream: UnixStream, answer: &Answer, seen: &Seen) {
 
 pub fn refuse(kind: ErrorKind, blockers: &[(&str, &str)]) -> Response {
     let blocker = |(kind, what): &(&str, &str)| Blocker { kind: (*kind).into(), what: (*what).into() };
-    Response::Error(ApiError {
-        kind,
-        what: "it was not done".into(),
-        why: "for a reason".into(),
-        next: "do something else".into(),
-        blockers: blockers.iter().map(blocker).collect(),
-    })
+    let error = api::error(kind, "it was not done", "for a reason", "do something else");
+    Response::Error(ApiError { blockers: blockers.iter().map(blocker).collect(), ..error })
 }
 
 /// A snapshot with two nodes, two processes and one migration, decoded from the daemon's format.

@@ -139,9 +139,10 @@ fn a_cluster_is_made_and_joined() {
     assert_eq!(std::fs::read(&installed).expect("installed"), std::fs::read(&key).expect("made"));
     // The daemon must find the member in its settings.
     let settings = setup::config::Settings { state_dir: Some(state.clone().into()), ..Default::default() };
-    assert_eq!(settings.clone().resolve().expect("resolves").seeds, ["10.0.0.1:7700"]);
+    let seeds = || settings.clone().resolve().expect("resolves").seeds;
+    assert_eq!(seeds(), ["10.0.0.1:7700"]);
     assert!(join("localhost", &key).status.success(), "settings take names too");
-    assert_eq!(settings.resolve().expect("resolves").seeds, ["10.0.0.1:7700", "localhost"]);
+    assert_eq!(seeds(), ["10.0.0.1:7700", "localhost"]);
     // A node can leave only when its daemon does not run, and the key is not lost.
     let leave = |socket: &str| {
         run(&["--socket", socket, "cluster", "leave", "--key", &installed, "--state-dir", &state])
@@ -150,14 +151,9 @@ fn a_cluster_is_made_and_joined() {
     let refused = leave(&running.socket.to_string_lossy());
     assert_eq!(refused.status.code(), Some(1));
     assert_three_parts(&refused, "mosctl");
-    let seeds = || {
-        let settings =
-            setup::config::Settings { state_dir: Some(state.clone().into()), ..Default::default() };
-        settings.resolve().expect("resolves").seeds.len()
-    };
-    assert_eq!(seeds(), 2, "nothing was changed");
+    assert_eq!(seeds().len(), 2, "nothing was changed");
     assert!(leave(&path("none")).status.success());
-    assert_eq!((seeds(), std::path::Path::new(&installed).exists()), (0, false));
+    assert_eq!((seeds().len(), std::path::Path::new(&installed).exists()), (0, false));
     assert_eq!(
         std::fs::read(path("etc/cluster.key.left")).expect("kept"),
         std::fs::read(&key).expect("made")

@@ -5,7 +5,6 @@ use mock_daemon::{
     Daemon, assert_three_parts, out, parsed, refusals_have_their_exit_codes, says_how_to_start_one, snapshot,
 };
 use serde_json::{Value, json};
-use std::process::{Command, Stdio};
 
 const MOSPS: &str = env!("CARGO_BIN_EXE_mosps");
 
@@ -53,13 +52,7 @@ fn mosps_has_a_row_a_process() {
 fn mosps_watches_until_its_reader_has_gone() {
     let daemon = Daemon::start(|_| vec![Response::Snapshot(snapshot()); 500]);
     let text = format!("{MOSPS} -a --json --watch 0.1 | head -n 3; echo ${{PIPESTATUS[0]}}");
-    let output = Command::new("bash")
-        .args(["-c", &text])
-        .env("MIGD_SOCKET", &daemon.socket)
-        .stdin(Stdio::null())
-        .output()
-        .expect("runs");
-    let text = out(&output);
+    let text = out(&daemon.run("bash", &["-c", &text]));
     let lines: Vec<&str> = text.lines().collect();
     assert_eq!(lines.len(), 4, "{text}");
     assert!(parsed(lines[2]).is_array(), "one document a line");
@@ -76,12 +69,7 @@ fn mosps_watches_until_its_reader_has_gone() {
 fn what_cannot_be_written_is_said() {
     let daemon = Daemon::start(|_| vec![Response::Snapshot(snapshot())]);
     let full = std::fs::OpenOptions::new().write(true).open("/dev/full").expect("opens");
-    let output = Command::new(MOSPS)
-        .env("MIGD_SOCKET", &daemon.socket)
-        .stdout(full)
-        .stderr(Stdio::piped())
-        .output()
-        .expect("runs");
+    let output = daemon.command(MOSPS).stdout(full).output().expect("runs");
     assert_eq!(output.status.code(), Some(1));
     assert_three_parts(&output, "mosps");
 }

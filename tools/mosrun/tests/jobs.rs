@@ -3,15 +3,14 @@
 
 use api::{ErrorKind, Response};
 use mock_daemon::{Daemon, assert_three_parts, err, out, refuse};
-use std::process::{Command, Output, Stdio};
+use std::process::{Command, Output};
 
 const MOSRUN: &str = env!("CARGO_BIN_EXE_mosrun");
 
 /// Runs a shell text in which `$RUN` stands for mosrun, or for nothing.
 fn shell(daemon: &Daemon, with: bool, text: &str) -> Output {
-    let mut command = Command::new("bash");
-    command.args(["-c", text]).stdin(Stdio::null()).current_dir(daemon.folder());
-    command.env("RUN", if with { MOSRUN } else { "" }).env("MIGD_SOCKET", &daemon.socket);
+    let mut command = daemon.command("bash");
+    command.args(["-c", text]).env("RUN", if with { MOSRUN } else { "" }).current_dir(daemon.folder());
     command.output().expect("runs")
 }
 
@@ -131,12 +130,7 @@ fn descriptors_are_what_they_were() {
 fn the_daemon_sees_the_exec_and_what_was_asked() {
     let daemon = Daemon::taking_jobs();
     let args = ["-b", "-L", "-J", "sums", "-m", "1.5G", "-c", "-j", "n1,n3-n4", "--max-downtime", "250ms"];
-    let mut child = Command::new(MOSRUN)
-        .args(args)
-        .args(["--", "sleep", "5"])
-        .env("MIGD_SOCKET", &daemon.socket)
-        .spawn()
-        .expect("runs");
+    let mut child = daemon.command(MOSRUN).args(args).args(["--", "sleep", "60"]).spawn().expect("runs");
     let registered = daemon.registered(1);
     let program = registered[0].program.clone().expect("alive");
     assert_eq!(registered[0].pid, child.id() as i32, "the job is the caller's child itself");
@@ -154,7 +148,7 @@ fn the_daemon_sees_the_exec_and_what_was_asked() {
         ("any_of", serde_json::json!(["n1", "n3-n4"])),
         ("max_downtime_ms", serde_json::json!(250)),
         ("home", serde_json::json!(false)),
-        ("command", serde_json::json!(["sleep", "5"])),
+        ("command", serde_json::json!(["sleep", "60"])),
     ] {
         assert_eq!(spec[field], wanted, "{field}");
     }
