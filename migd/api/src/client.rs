@@ -116,23 +116,16 @@ impl Client {
 
     fn receive(&mut self) -> Result<Response, ApiError> {
         let mut line = Vec::new();
-        let read = loop {
+        loop {
             // The beginning of a line is kept if the daemon falls silent in the middle of it.
             let room = (MAX_LINE as u64 * 4).saturating_sub(line.len() as u64);
             match (&mut self.reader).take(room).read_until(b'\n', &mut line) {
-                Err(error) if is_silence(&error) => match is_there(&self.path, self.silence) {
-                    true => {}
-                    false => return Err(hangs(&self.path)),
-                },
-                read => break read,
+                Ok(_) if line.ends_with(b"\n") => break,
+                Ok(_) => return Err(self.lost(&"it closed the connection")),
+                Err(error) if !is_silence(&error) => return Err(self.lost(&error)),
+                Err(_) if is_there(&self.path, self.silence) => {}
+                Err(_) => return Err(hangs(&self.path)),
             }
-        };
-        match read {
-            Err(error) => return Err(self.lost(&error)),
-            Ok(_) if line.last() != Some(&b'\n') => {
-                return Err(self.lost(&io::Error::other("it closed the connection")));
-            }
-            Ok(_) => {}
         }
         match serde_json::from_slice(&line) {
             Ok(Response::Error(error)) => Err(error),

@@ -9,13 +9,11 @@ pub const TYPED: u64 = 1 << 20;
 
 /// Reads a text of at most `most` bytes, without the mark that some editors put at its beginning.
 pub fn read_text(path: &Path, most: u64) -> io::Result<String> {
-    let too_long = || {
-        io::Error::other(format!("it has more than {}: is it the right file?", crate::quantity::bytes(most)))
-    };
     let (file, mut bytes) = (File::open(path)?, Vec::new());
     // A pipe tells no length.
     if file.metadata()?.len() > most || file.take(most + 1).read_to_end(&mut bytes)? as u64 > most {
-        return Err(too_long());
+        let most = crate::quantity::bytes(most);
+        return Err(io::Error::other(format!("it has more than {most}: is it the right file?")));
     }
     let text =
         String::from_utf8(bytes).map_err(|_| io::Error::other("it is no text in UTF-8: save it as such"))?;

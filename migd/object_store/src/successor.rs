@@ -45,11 +45,8 @@ pub fn main() -> Result<ExitCode> {
     setuid(user.uid)?;
     std::env::set_current_dir("/")?;
     let name = format!("{node} {:08x}", rand::random::<u32>());
-    let mut log = Log::new(
-        Location::open(&record.series, &record.environment)?,
-        Duration::from_millis(record.lease_ms),
-        &name,
-    );
+    let place = Location::open(&record.series, &record.environment)?;
+    let mut log = Log::new(place, Duration::from_millis(record.lease_ms), &name);
     let attempt = Attempt { record, user, name };
     crate::run(async {
         match attempt.take_over(&mut log).await {
@@ -107,12 +104,8 @@ impl Attempt {
 
     async fn fetch(&self, series: &str) -> Result<PathBuf> {
         if Location::open(series, &self.record.environment)?.is_bucket() {
-            return download::newest(
-                series,
-                &self.record.environment,
-                &self.user.dir.join(api::USUAL_CHECKPOINTS),
-            )
-            .await;
+            let folder = self.user.dir.join(api::USUAL_CHECKPOINTS);
+            return download::newest(series, &self.record.environment, &folder).await;
         }
         checkpoint::series::store::manifests(series.as_ref())?.concat().pop().context("it has no checkpoint")
     }

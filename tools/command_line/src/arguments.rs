@@ -7,6 +7,8 @@ use clap::Parser;
 use clap::error::ErrorKind as ClapError;
 use std::path::PathBuf;
 
+const NOT_UNDERSTOOD: &str = "the command line was not understood";
+
 /// How to reach the daemon, and how to print.
 #[derive(Debug, Clone, clap::Args)]
 pub struct Common {
@@ -40,7 +42,7 @@ pub fn parse<A: Parser>() -> A {
         Err(error) => error,
     };
     let tool = A::command().get_name().to_string();
-    match error.kind() {
+    let error = match error.kind() {
         ClapError::DisplayHelp | ClapError::DisplayVersion => {
             // `print` is clap's own way to honour NO_COLOR and terminals.
             let code = i32::from(error.print().is_err());
@@ -48,19 +50,13 @@ pub fn parse<A: Parser>() -> A {
         }
         // clap's message is the whole help here. Only its list of verbs is advice.
         ClapError::DisplayHelpOnMissingArgumentOrSubcommand => {
-            let (what, next) =
-                ("the command line was not understood", format!("name one of {}", verbs(&error.to_string())));
-            crate::output::fail(
-                &tool,
-                &crate::output::error(ErrorKind::Usage, what, "it has no verb", &next),
-            );
-            std::process::exit(ErrorKind::Usage.exit_code())
+            let next = format!("name one of {}", verbs(&error.to_string()));
+            crate::output::error(ErrorKind::Usage, NOT_UNDERSTOOD, "it has no verb", &next)
         }
-        _ => {
-            crate::output::fail(&tool, &misunderstood(&tool, &error.to_string()));
-            std::process::exit(ErrorKind::Usage.exit_code())
-        }
-    }
+        _ => misunderstood(&tool, &error.to_string()),
+    };
+    crate::output::fail(&tool, &error);
+    std::process::exit(ErrorKind::Usage.exit_code())
 }
 
 /// The verbs that a help text lists.
@@ -91,7 +87,7 @@ fn misunderstood(tool: &str, message: &str) -> ApiError {
         Some(usage) => format!("usage: {usage}; `{tool} --help` tells more"),
         None => format!("`{tool} --help` tells what can be said"),
     };
-    crate::output::error(ErrorKind::Usage, "the command line was not understood", &why, &next)
+    crate::output::error(ErrorKind::Usage, NOT_UNDERSTOOD, &why, &next)
 }
 
 #[cfg(test)]

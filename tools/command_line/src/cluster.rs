@@ -3,7 +3,15 @@
 use crate::output;
 use api::client::Client;
 use api::cluster::Cluster;
-use api::{ApiError, ErrorKind, Request, Response};
+use api::{ApiError, ErrorKind, Request, Response, Snapshot};
+
+/// Asks for the cluster as this node knows it.
+pub fn snapshot(client: &mut Client) -> Result<Snapshot, ApiError> {
+    match client.call(&Request::Snapshot)? {
+        Response::Snapshot(snapshot) => Ok(snapshot),
+        other => Err(output::unexpected(&other)),
+    }
+}
 
 /// Asks for the processes and migrations of all homes.
 pub fn look(client: &mut Client) -> Result<Cluster, ApiError> {

@@ -21,6 +21,7 @@ const TOKEN_LIFE: Duration = Duration::from_secs(15 * 60);
 /// A token is as good as the key while it is valid, so none is valid for longer.
 const MAX_TOKEN_LIFE: Duration = Duration::from_secs(86_400);
 const START_BY_HAND: &str = "start the daemon here: `systemctl enable --now migd`, or `migd` without systemd";
+const NAME_STATE_DIR: &str = "be root, or name the daemon's state directory with --state-dir";
 
 /// See the module.
 #[derive(Debug, clap::Subcommand)]
@@ -172,7 +173,7 @@ fn invite(node: &Node, life: Duration, socket: &Socket, json: bool) -> Result<()
     let token =
         Tokens::of(&node.state_dir).issue(key.fingerprint(), SystemTime::now(), life).map_err(|why| {
             let why = format!("it cannot be kept in {}: {why}", node.state_dir.display());
-            failed(what, &why, "be root, or name the daemon's state directory with --state-dir")
+            failed(what, &why, NAME_STATE_DIR)
         })?;
     let place = match address {
         _ if address.port() == DEFAULT_PORT => address.ip().to_string(),
@@ -204,7 +205,7 @@ fn invite(node: &Node, life: Duration, socket: &Socket, json: bool) -> Result<()
 fn revoke_tokens(node: &Node, what: &str) -> Result<(), ApiError> {
     Tokens::of(&node.state_dir).revoke_all().map_err(|why| {
         let why = format!("the tokens in {} cannot be removed: {why}", node.state_dir.display());
-        failed(what, &why, "be root, or name the daemon's state directory with --state-dir")
+        failed(what, &why, NAME_STATE_DIR)
     })
 }
 
@@ -241,7 +242,7 @@ fn leave(key: Option<&Path>, files: &Files, socket: &Socket, json: bool) -> Resu
     revoke_tokens(&node, what)?;
     config::forget_members(&node.state_dir).map_err(|why| {
         let why = format!("the members in {} cannot be forgotten: {why}", node.state_dir.display());
-        failed(what, &why, "be root, or name the daemon's state directory with --state-dir")
+        failed(what, &why, NAME_STATE_DIR)
     })?;
     if json {
         output::json(&serde_json::json!({ "key": aside }));
@@ -265,20 +266,13 @@ fn forget(other: &str, files: &Files, socket: &Socket, json: bool) -> Result<(),
         let address = config::parse_address(other).map(|address| address.to_string());
         let is_meant = |one: &&api::NodeInfo| one.name == other || Some(&one.address) == address.as_ref();
         if crate::snapshot(daemon)?.nodes.iter().filter(is_meant).any(|one| one.state != "down") {
-            return Err(output::error(
-                ErrorKind::Refused,
-                &what,
-                "it is up",
-                "`mosctl cluster leave` there first",
-            ));
+            let next = "`mosctl cluster leave` there first";
+            return Err(output::error(ErrorKind::Refused, &what, "it is up", next));
         }
     }
     let was_known = config::forget_member(&node.state_dir, other).map_err(|why| {
-        failed(
-            &what,
-            &format!("the members in {} cannot be changed: {why}", node.state_dir.display()),
-            "be root",
-        )
+        let why = format!("the members in {} cannot be changed: {why}", node.state_dir.display());
+        failed(&what, &why, "be root")
     })?;
     if !was_known {
         let next = "name it as `mosctl doctor` does; a member under `join` in the settings is removed there";

@@ -55,16 +55,11 @@ pub fn simulate(
     since: Option<Duration>,
     json: bool,
 ) -> Result<(), ApiError> {
-    decisions::check(changes).map_err(|why| {
-        output::error(ErrorKind::Usage, "nothing was simulated", &why, "see `mosctl policy show`")
-    })?;
+    let wrong =
+        |why: &str| output::error(ErrorKind::Usage, "nothing was simulated", why, "see `mosctl policy show`");
+    decisions::check(changes).map_err(|why| wrong(&why))?;
     let mut simulation = Simulation::default();
-    let mut again = |record: &Record| {
-        simulation.add(record, changes).map_err(|why| {
-            let what = "nothing was simulated";
-            output::error(ErrorKind::Usage, what, &why.to_string(), "see `mosctl policy show`")
-        })
-    };
+    let mut again = |record: &Record| simulation.add(record, changes).map_err(|why| wrong(&why.to_string()));
     if from.eq_ignore_ascii_case(HISTORY) {
         of_daemon(client, since, again)?;
     } else {

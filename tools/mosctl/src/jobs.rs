@@ -81,7 +81,7 @@ fn home_elsewhere(client: &mut Client, what: &str) -> Result<Option<String>, Api
             .filter(|one| one.job == name && (me.is_root() || one.uid == me.as_raw()));
         own.map(|process| process.home.clone()).collect()
     };
-    if !homes(&super::snapshot(client)?).is_empty() {
+    if !homes(&cluster::snapshot(client)?).is_empty() {
         return Ok(None);
     }
     let cluster = cluster::look(client)?;
@@ -108,7 +108,7 @@ pub fn list(client: &mut Client, listing: &Listing, json: bool) -> Result<(), Ap
     };
     let mut requests = vec![request.clone()];
     if listing.cluster {
-        let nodes = super::snapshot(client)?.nodes.into_iter().filter(|node| node.state != "down");
+        let nodes = cluster::snapshot(client)?.nodes.into_iter().filter(|node| node.state != "down");
         requests = nodes.map(|node| request.clone().at(&node.name)).collect();
     }
     let (mut all, mut left_out, mut complete) = (Vec::new(), 0, Ok(()));
@@ -168,7 +168,7 @@ fn name_queued(client: &mut Client, node: &str, socket: Option<&Path>) {
     else {
         return;
     };
-    let Ok(Response::Snapshot(cluster)) = client.call(&Request::Snapshot) else { return };
+    let Ok(cluster) = cluster::snapshot(client) else { return };
     let node =
         api::node_list::find(&cluster.nodes, &cluster.node, node).map_or(&cluster.node, |one| &one.name);
     let here = entries.iter().filter(|entry| entry.shares.iter().any(|share| share.node == *node));

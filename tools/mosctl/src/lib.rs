@@ -8,9 +8,9 @@ mod decisions;
 mod jobs;
 mod show;
 
-use api::client::Client;
-use api::{ApiError, ErrorKind, NodeSwitch, Request, Response, Snapshot};
+use api::{ApiError, ErrorKind, NodeSwitch, Request, Response};
 use clap::{Parser, Subcommand};
+use command_line::cluster::snapshot;
 use command_line::output::unexpected;
 use command_line::{arguments, call_off, output, quantity, signal};
 use nix::sys::signal::Signal;
@@ -290,22 +290,11 @@ fn switch(verb: &Verb) -> Option<NodeSwitch> {
     })
 }
 
-fn snapshot(client: &mut Client) -> Result<Snapshot, ApiError> {
-    match client.call(&Request::Snapshot)? {
-        Response::Snapshot(snapshot) => Ok(snapshot),
-        other => Err(unexpected(&other)),
-    }
-}
-
 /// Prints an answer that has no content.
 fn done(response: Response, json: bool) -> Result<(), ApiError> {
-    match response {
-        Response::Done => {
-            if json {
-                output::json(&serde_json::json!({ "done": true }));
-            }
-            Ok(())
-        }
-        other => Err(unexpected(&other)),
+    let Response::Done = response else { return Err(unexpected(&response)) };
+    if json {
+        output::json(&serde_json::json!({ "done": true }));
     }
+    Ok(())
 }

@@ -14,12 +14,13 @@ use std::time::Duration;
 pub fn status(client: &mut Client, json: bool) -> Result<(), ApiError> {
     let snapshot = snapshot(client)?;
     let here = snapshot.nodes.iter().find(|node| node.name == snapshot.node);
+    let up = snapshot.nodes.iter().filter(|node| node.state == "up").count();
     let moving = snapshot.migrations.iter().filter(|m| m.ended_unix_ms == 0).count();
     if json {
         output::json(&serde_json::json!({
             "node": snapshot.node,
             "this": here,
-            "nodes_up": snapshot.nodes.iter().filter(|n| n.state == "up").count(),
+            "nodes_up": up,
             "processes": snapshot.processes.len(),
             "migrations_in_flight": moving,
             "remarks": snapshot.remarks,
@@ -41,7 +42,6 @@ pub fn status(client: &mut Client, json: bool) -> Result<(), ApiError> {
             output::line(&format!("switches    {}", switches.join(", ")));
         }
     }
-    let up = snapshot.nodes.iter().filter(|node| node.state == "up").count();
     output::line(&format!("cluster     {up} of {} nodes up", snapshot.nodes.len()));
     output::line(&format!("processes   {}, {moving} moving", snapshot.processes.len()));
     for remark in &snapshot.remarks {
@@ -117,11 +117,7 @@ pub fn doctor(socket: &Socket, config: Option<&Path>, json: bool) -> Result<(), 
             Ok(other) => return Err(unexpected(&other)),
             Err(error) => by_itself(error),
         },
-        Err(error) => {
-            let mut checks = setup::doctor::installation(config);
-            checks.extend(by_itself(error));
-            checks
-        }
+        Err(error) => [setup::doctor::installation(config), by_itself(error)].concat(),
     };
     if json {
         output::json(&checks);

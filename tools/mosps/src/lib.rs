@@ -48,13 +48,8 @@ fn run(args: &Args) -> Result<(), ApiError> {
             print(args, &found.snapshot);
             return cluster::is_whole(&found);
         }
-        return match client.call(&Request::Snapshot)? {
-            Response::Snapshot(snapshot) => {
-                print(args, &snapshot);
-                Ok(())
-            }
-            other => Err(output::unexpected(&other)),
-        };
+        print(args, &cluster::snapshot(&mut client)?);
+        return Ok(());
     };
     let interval_ms = period.max(SHORTEST_WATCH).as_millis() as u64;
     let clear = !args.common.json && std::io::stdout().is_terminal();

@@ -63,6 +63,10 @@ fn interval(text: &str) -> Result<Duration, String> {
     if time >= Duration::from_millis(100) { Ok(time) } else { Err("100ms is the least".into()) }
 }
 
+fn failed(why: &str, next: &str) -> ApiError {
+    output::error(ErrorKind::Failed, "nothing was started", why, next)
+}
+
 /// The command that has `migckpt` work on an image. One in a bucket is fetched first.
 fn migckpt(words: &[&str], image: &Path) -> Result<Vec<OsString>, ApiError> {
     let image = match checkpoints::bucket(Some(image)) {
@@ -76,7 +80,6 @@ fn migckpt(words: &[&str], image: &Path) -> Result<Vec<OsString>, ApiError> {
 
 /// Runs a verb of `migd shelf`, which says itself why it fails. Returns its output.
 fn run(command: &mut Command) -> Result<String, ApiError> {
-    let failed = |why: &str, next| output::error(ErrorKind::Failed, "nothing was started", why, next);
     match command.stdin(Stdio::null()).stderr(Stdio::inherit()).output() {
         Ok(ran) if ran.status.success() => Ok(String::from_utf8_lossy(&ran.stdout).into_owned()),
         Ok(_) => Err(failed("the place of the checkpoints cannot be used", "see above")),
@@ -113,12 +116,7 @@ impl Checkpoints {
         let check = || is_plain(open()?).ok_or_else(|| io::Error::other("it is neither a file nor a folder"));
         if let Some(Err(error)) = checkpoints::bucket(Some(image)).is_none().then(check) {
             let why = format!("the checkpoint {} cannot be read: {error}", image.display());
-            return Err(output::error(
-                ErrorKind::Failed,
-                "nothing was started",
-                &why,
-                "see `mosctl checkpoints list`",
-            ));
+            return Err(failed(&why, "see `mosctl checkpoints list`"));
         }
         let options = [(self.changed_files, "--changed-files"), (self.new_input, "--new-input")];
         let options = options.into_iter().filter_map(|(is_given, option)| is_given.then_some(option));
@@ -194,7 +192,7 @@ impl Checkpoints {
             .and_then(|()| if goes_up { std::fs::canonicalize(&folder) } else { Ok(folder.clone().into()) });
         let folder = plain.map(|path| path.to_string_lossy().into_owned()).map_err(|error| {
             let why = format!("checkpoints cannot be written to {folder}: {error}");
-            output::error(ErrorKind::Failed, "nothing was started", &why, "name another folder with -C")
+            failed(&why, "name another folder with -C")
         })?;
         if let Some(fd) = inherited_pipe() {
             eprintln!(

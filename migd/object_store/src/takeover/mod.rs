@@ -52,7 +52,7 @@ enum Entry {
 }
 
 /// What the log says.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Default)]
 struct State {
     length: usize,
     /// The one whose copy counts.
@@ -115,14 +115,7 @@ pub struct Log<P> {
 
 impl<P: Place> Log<P> {
     pub fn new(place: P, time: Duration, me: &str) -> Log<P> {
-        let state = State {
-            length: 0,
-            owner: Some(HOME.into()),
-            claimant: None,
-            is_released: false,
-            is_over: false,
-            series: None,
-        };
+        let state = State { owner: Some(HOME.into()), ..State::default() };
         Log { place, time, me: me.into(), state, beats: 0, is_writing: false }
     }
 

@@ -1,7 +1,7 @@
 //! `mosctl cluster join`: gets the cluster key, remembers a member, and starts the daemon.
 
 use super::node::{Files, Node};
-use super::{START_BY_HAND, failed, snapshot, start};
+use super::{NAME_STATE_DIR, START_BY_HAND, failed, snapshot, start};
 use api::{ApiError, ErrorKind};
 use cluster_key::join::{JoinError, fetch};
 use cluster_key::token::Token;
@@ -59,7 +59,7 @@ pub fn run(join: &Join, socket: &Socket, json: bool) -> Result<(), ApiError> {
     ClusterKey::load(&node.key).map_err(unusable)?;
     config::record_seed(&node.state_dir, &member).map_err(|why| {
         let why = format!("{member} cannot be remembered in {}: {why}", node.state_dir.display());
-        failed(WHAT, &why, "be root, or name the daemon's state directory with --state-dir")
+        failed(WHAT, &why, NAME_STATE_DIR)
     })?;
     let started = !join.no_start && start(&node)?;
     let members = if started { meet(&node.socket(socket), &member)? } else { Vec::new() };
@@ -163,8 +163,5 @@ fn meet(socket: &Socket, member: &str) -> Result<Vec<String>, ApiError> {
 
 /// Whether the key is installed already. Joining twice is no mistake.
 fn same_contents(key: &Path, install: &Path) -> bool {
-    match (std::fs::read(key), std::fs::read(install)) {
-        (Ok(new), Ok(old)) => new == old,
-        _ => false,
-    }
+    matches!((std::fs::read(key), std::fs::read(install)), (Ok(new), Ok(old)) if new == old)
 }
