@@ -1,8 +1,9 @@
 # A parent and its child write the same file through memory, in turns, and by a descriptor. What the one writes the
 # other sees at once: it waits for it. See tests/tests/labs/memory/mapped_files.rs.
-import hashlib, mmap, os, struct, sys, time
+import hashlib, itertools, mmap, os, struct, sys, time
 
-ROUNDS = int(sys.argv[1])
+# They take at least so many rounds, and go on until the files of the further arguments exist.
+ROUNDS, ENDS = int(sys.argv[1]), sys.argv[2:]
 PAGES, PAGE = 300, 4096
 SIZE = PAGES * PAGE + 123
 PATIENCE = 100
@@ -56,15 +57,20 @@ def look(turn):
         check("the other's, by the descriptor", os.pread(file, len(data), at), data)
 
 child = os.fork()
-for round in range(ROUNDS):
+for round in itertools.count():
     own, others = (2 * round + 1, 2 * round) if child else (2 * round + 2, 2 * round + 1)
     await_turn(others)
     if others:
         look(others)
     write(own)
+    if child and round + 1 >= ROUNDS and all(map(os.path.exists, ENDS)):
+        memory[16] = 1
+    is_last = memory[16]
     memory[:8] = struct.pack("<Q", own)
     time.sleep(0.003)
+    if is_last:
+        break
 if child == 0:
     os._exit(0)
-await_turn(2 * ROUNDS)
+await_turn(2 * round + 2)
 print("ended", os.waitpid(child, 0)[1], hashlib.sha256(memory).hexdigest(), flush=True)

@@ -276,6 +276,10 @@ fn a_process_is_not_its_own_rival_for_the_best_node() {
     let _job = lab.start_job("loop", "exec mosrun -J loop perl -e '1 while 1'");
     lab.sh("node1", "sleep 4; migrate job:loop best").ok();
     assert_eq!(lab.place("loop"), "node1");
-    lab.sh("node1", "migrate job:loop node2 && sleep 2 && migrate job:loop best").ok();
-    assert_eq!(lab.place("loop"), "node1");
+    lab.sh("node1", "migrate job:loop node2 && sleep 2").ok();
+    // The load of node 1 shows the process for a while after it has left.
+    wait_until("node 1 to be the best again", || {
+        lab.sh("node1", "migrate job:loop best").ok();
+        lab.place("loop") == "node1"
+    });
 }

@@ -56,12 +56,21 @@ fn ends_are_reported_as_they_are_after_a_move() {
 #[test]
 fn sleep_and_pipes_go_on_after_a_move() {
     let lab = still_lab!(2);
-    let mut longer = lab.start("node1", "sleep 60");
-    let started = Instant::now();
-    let sleeper = lab.start_away("nap", "mosrun -J nap sleep 10 & wait $!; echo $?");
-    assert_eq!(sleeper.end().ok(), "0\n");
-    assert!(started.elapsed() > Duration::from_secs(10), "it has slept for less than it should");
-    assert!(longer.runs(), "it has slept for as long as one that sleeps for a minute");
+    // A sleep that is over before its move shows nothing, so a longer one follows.
+    let was_moved = [10, 40, 160].into_iter().any(|seconds| {
+        let mut longer = lab.start("node1", &format!("sleep {}", 6 * seconds));
+        let (job, started) = (format!("nap{seconds}"), Instant::now());
+        let is_over = || started.elapsed() > Duration::from_secs(seconds);
+        let sleeper = lab.start("node1", &format!("mosrun -J {job} sleep {seconds} & wait $!; echo $?"));
+        wait_until("the job", || lab.job("node1", &job).is_some() || is_over());
+        let moved = lab.sh("node1", &format!("migrate job:{job} node2"));
+        assert!(moved.status == 0 || is_over(), "{moved:?}");
+        assert_eq!(sleeper.end().ok(), "0\n");
+        assert!(is_over(), "it has slept for less than it should");
+        assert!(longer.runs(), "it has slept for six times as long as it should");
+        moved.status == 0
+    });
+    assert!(was_moved);
 
     let cat = lab.start_away(
         "cat",

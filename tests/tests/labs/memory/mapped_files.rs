@@ -4,7 +4,7 @@
 use crate::steps::await_step;
 use std::fs;
 use std::time::Duration;
-use systest::lab::{Lab, Running, wait_for};
+use systest::lab::{Lab, Running, wait_for, wait_until};
 
 /// Starts a script in `/srv/jobs` of node 1 as a job, and waits until it is ready.
 fn start(lab: &Lab, job: &str, text: &str) -> Running {
@@ -28,22 +28,26 @@ fn written_in_turns(as_user: bool) {
         true => format!("exec runuser -u {} -- sh -c 'cd /srv/jobs && {command}'", lab.user()),
         false => format!("cd /srv/jobs && {command}"),
     };
-    let plain = lab.sh("node1", &job("python3 script 1500")).ok();
-    let expected = contents(&lab, "mapped");
-    fs::remove_file(lab.srv("node1", "jobs/mapped")).expect("removed");
-    let mut running = lab.start_job("mapped", &job("mosrun -J mapped python3 script 1500"));
-    let mut moves = 0;
-    for to in ["node2", "node3", "home", "node3", "home"].iter().cycle() {
-        if !running.runs() {
-            break;
-        }
-        // The job may have ended just before.
-        moves += usize::from(lab.sh("node1", &format!("migrate job:mapped {to}")).status == 0);
+    let mut running = lab.start_job("mapped", &job("mosrun -J mapped python3 script 1500 end"));
+    let mut ways = ["node2", "node3", "home", "node3", "home"].iter().cycle();
+    // The job may have ended just before.
+    let mut move_on = || {
         std::thread::sleep(Duration::from_millis(100));
+        lab.sh("node1", &format!("migrate job:mapped {}", ways.next().expect("a cycle"))).status == 0
+    };
+    for _ in 0..5 {
+        wait_until("a move", || move_on() || !running.runs());
     }
-    assert_eq!(running.end().ok(), plain);
-    assert!(contents(&lab, "mapped") == expected, "the file has other bytes than unmoved");
-    assert!(moves >= 5, "they were moved {moves} times only");
+    lab.put("jobs/end", b"");
+    while running.runs() {
+        move_on();
+    }
+    let (said, written) = (running.end().ok(), contents(&lab, "mapped"));
+    // The file begins with the number of the last turn.
+    let rounds = u64::from_le_bytes(*written.first_chunk().expect("a turn")) / 2;
+    fs::remove_file(lab.srv("node1", "jobs/mapped")).expect("removed");
+    assert_eq!(said, lab.sh("node1", &job(&format!("python3 script {rounds}"))).ok());
+    assert!(written == contents(&lab, "mapped"), "the file has other bytes than unmoved");
 }
 
 #[test]

@@ -57,6 +57,8 @@ fn who_keeps_memory_dies() {
     require_linux!(6, 7, "retained memory");
     const STEPS: u32 = 2000;
     let lab = lab();
+    // The shepherds must still be there when they are to be killed.
+    lab.sh("node1", "mosctl policy set keep_memory_ms=600000").ok();
     let (mut running, pid) = start(&lab, STEPS);
     let home = format!("pkill -9 -f '[s]hepherd home.*--pid {pid} '");
     let disturbances: [(&str, &dyn Fn()); 5] = [

@@ -4,8 +4,8 @@ use super::browser::{self, Browser};
 use super::large::Large;
 use super::{ADDRESS, arrives, card, lab_with_page, start};
 use serde_json::json;
-use std::time::Duration;
-use systest::lab::{Lab, wait_until};
+use std::time::{Duration, Instant};
+use systest::lab::{Lab, wait_for, wait_until};
 use web::{LIFETIMES, Lifetimes};
 
 fn log_in(lab: &Lab, browser: &mut Browser) {
@@ -15,7 +15,7 @@ fn log_in(lab: &Lab, browser: &mut Browser) {
 
 /// A field of each of a user's processes, as `mosps` lists them.
 fn of_processes(lab: &Lab, user: &str, field: &str) -> Vec<String> {
-    let all: serde_json::Value = serde_json::from_str(&lab.sh("node1", "mosps --json").ok()).expect("JSON");
+    let all = lab.json("node1", "mosps --json");
     let all = all.get("processes").unwrap_or(&all).as_array().expect("a list");
     all.iter().filter(|one| one["user"] == user).map(|one| one[field].to_string().replace('"', "")).collect()
 }
@@ -123,17 +123,24 @@ fn links_and_logins_expire() {
     let mut browser = Browser::start(None);
     // The browser complains of each refusal, so the waits here do not look at its complaints.
     let shows = |browser: &mut Browser, part: &str, text: &str| {
-        let expression = format!("document.querySelector('{part}')?.textContent.includes('{text}')");
-        wait_until(text, || browser.value(&expression) == true);
-        browser.complaints.clear();
+        browser.value(&format!("document.querySelector('{part}')?.textContent.includes('{text}')")) == true
     };
+    let is_logged_out = |browser: &mut Browser| shows(browser, "#notices", "You are looking only");
     let old_link = Large::serve(Lifetimes { link: Duration::ZERO, ..LIFETIMES });
     browser.call("Page.navigate", json!({ "url": old_link.link }));
-    shows(&mut browser, "#toast", "is too old");
-    let short_login = Large::serve(Lifetimes { login: Duration::from_secs(8), ..LIFETIMES });
-    browser.call("Page.navigate", json!({ "url": short_login.link }));
-    shows(&mut browser, "#user", "root");
-    shows(&mut browser, "#notices", "You are looking only");
+    wait_until("the link's refusal", || shows(&mut browser, "#toast", "is too old"));
+    // A login that is over before the test has seen it shows nothing, so a longer one follows.
+    let was_seen = [8, 32, 128].map(Duration::from_secs).into_iter().any(|login| {
+        let (site, begun) = (Large::serve(Lifetimes { login, ..LIFETIMES }), Instant::now());
+        browser.call("Page.navigate", json!({ "url": site.link }));
+        let is_seen = wait_for("the login", || {
+            let is_seen = shows(&mut browser, "#user", "root");
+            (is_seen || (begun.elapsed() > login && is_logged_out(&mut browser))).then_some(is_seen)
+        });
+        wait_until("the login's end", || is_logged_out(&mut browser));
+        is_seen
+    });
+    assert!(was_seen);
     assert_eq!(browser.value("localStorage.getItem('token')"), json!(null));
 }
 

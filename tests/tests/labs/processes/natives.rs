@@ -151,10 +151,11 @@ fn the_end_of_a_child_gives_no_deputies_to_short_programs() {
     let text = "for n in 1 2 3; do while [ ! -e stop ]; do sleep 0.1; done & done
         sleep 1000 & echo $! > child; wait $!; : > ended; wait";
     let running = start_away(&lab, "sh", text);
-    lab.sh("node1", "cd /srv/jobs; until [ -s child ]; do sleep 0.1; done; sleep 2; kill $(cat child)").ok();
+    let count = "pgrep -cP $(pgrep -d, -fx 'sh script')";
+    lab.until("node1", &format!("[ -s /srv/jobs/child ] && [ $({count}) -ge 4 ]"));
+    lab.sh("node1", "kill $(cat /srv/jobs/child)").ok();
     lab.await_file("jobs/ended");
-    let looks = "for n in $(seq 30); do pgrep -cP $(pgrep -d, -fx 'sh script'); sleep 0.05; done";
-    let seen = lab.sh("node1", looks).ok();
+    let seen = lab.sh("node1", &format!("for n in $(seq 30); do {count}; sleep 0.05; done")).ok();
     // The three loops have deputies. So has a program that takes a second on a busy machine.
     let with_more = seen.lines().filter(|count| *count != "3").count();
     assert!(with_more < 15 && is_away(&lab), "children at home: {seen:?}");

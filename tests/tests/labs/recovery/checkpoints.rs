@@ -432,8 +432,11 @@ fn a_log_that_was_opened_after_the_checkpoint_is_not_written_twice_when_home_die
     let _job =
         start(&lab, &format!("echo old >log; mosrun -J m -A 1h -C c bash -c '{job}' </dev/null &>/dev/null"));
     lab.await_file("w/up");
+    as_user(&lab, "until mosctl checkpoint job:m; do sleep 0.1; done; touch go").ok();
+    lab.await_text("w/log", "line");
+    lab.until("node1", "grep -rq --include='*.journal' w/log /srv/w/c");
     // The line is older than the last seconds, in which a restore distrusts every change.
-    as_user(&lab, "until mosctl checkpoint job:m; do sleep 0.1; done; touch go; sleep 4; grep line log").ok();
+    std::thread::sleep(std::time::Duration::from_secs(4));
     lab.verb("kill", &["node1"]).ok();
     lab.verb("restart", &["node1"]).ok();
     let refused = as_user(&lab, "timeout 180 mosrun -R c");

@@ -158,8 +158,9 @@ fn a_move_is_called_off() {
     let job = lab.start_job("c", "exec mosrun -J c moslab __victim 64 random --tick 2000 > /srv/out");
     let says = |word: &str| fs::read_to_string(lab.srv("node1", "out")).is_ok_and(|said| said.contains(word));
     wait_until("the victim to be at work", || says("ready"));
-    let interrupted =
-        lab.sh("node1", "timeout --foreground -s INT 3 migrate --no-post-copy job:c node2; echo $?");
+    let moving = lab.begin_move("c", "node2 --no-post-copy", 1);
+    lab.sh("node1", "pkill -INT -x migrate").ok();
+    let interrupted = moving.end();
     let late = lab.sh("node1", "migrate --no-post-copy --timeout 3s job:c node2; echo $?");
     for (ran, why) in [(interrupted, "called off"), (late, "time given")] {
         assert!(ran.stderr.contains(why) && ran.stderr.contains("runs on where it was"), "{}", ran.stderr);

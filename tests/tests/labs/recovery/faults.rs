@@ -126,12 +126,13 @@ fn in_post_copy(lab: &Lab, from: &str, to: &str, during: impl FnOnce(i64)) {
     if from != "node1" {
         lab.migrate("w", from);
     }
+    // At this rate, the memory takes longer than any wait of the test.
+    lab.sh("node1", "mosctl policy set migration_bandwidth=1000000").ok();
     let moving = lab.start("node1", &format!("migrate --post-copy job:w {to}"));
-    wait_until("it to run there", || match to {
-        "node1" => job_runs(lab, pid),
-        _ => lab.sh(to, "ps -eo stat,args").stdout.contains("worker.py"),
+    wait_until("it to run there", || {
+        let seen = lab.json("node1", "mosmon --json");
+        seen["migrations"].as_array().expect("a list").iter().any(|one| one["phase"] == "post-copy")
     });
-    std::thread::sleep(std::time::Duration::from_millis(800));
     during(pid);
     // No second copy could go on, so the parent learns that the job is dead.
     let ran = job.end();
@@ -139,6 +140,7 @@ fn in_post_copy(lab: &Lab, from: &str, to: &str, during: impl FnOnce(i64)) {
     let status = if to == "node1" { "137\n" } else { "121\n" };
     assert!(ran.stdout.ends_with(status), "{}{}", ran.stdout, ran.stderr);
     let _ = moving.end();
+    lab.sh("node1", "mosctl policy set migration_bandwidth=0").ok();
 }
 
 fn the_next_job_moves(lab: &Lab) {
