@@ -23,8 +23,7 @@ fn lab_with_page(nodes: u32) -> Option<(Lab, Browser)> {
         return None;
     }
     let lab = Lab::up(nodes);
-    let settings = lab.srv("node1", "../etc/migd.toml");
-    std::fs::write(settings, format!("web = '{ADDRESS}'\n")).expect("written");
+    lab.put("../etc/migd.toml", format!("web = '{ADDRESS}'\n"));
     lab.verb("restart", &["--daemon", "node1"]).ok();
     for number in 1..=nodes {
         lab.await_up(&format!("node{number}"), nodes as usize);

@@ -84,7 +84,7 @@ impl Browser {
     fn try_call(&mut self, method: &str, params: Value) -> Result<Value, Value> {
         self.calls += 1;
         let mut call = json!({ "id": self.calls, "method": method, "params": params });
-        if !self.session.is_null() && !method.starts_with("SystemInfo.") {
+        if !self.session.is_null() {
             call["sessionId"] = self.session.clone();
         }
         let input = self.process.stdin.as_mut().expect("piped");

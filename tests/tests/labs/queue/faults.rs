@@ -1,10 +1,13 @@
 //! The queue under the loss of daemons, nodes, links, disks and its database.
 
 use super::{cluster, play};
+use rand::rngs::SmallRng;
+use rand::{RngExt, SeedableRng};
 use std::path::PathBuf;
 use std::process::Command;
 use std::time::Duration;
-use systest::lab::{Lab, Ran, wait_for};
+use systest::lab::{Lab, Ran, wait_until};
+use systest::setting;
 
 const SOON: &str = "queue.node_timeout=8s";
 
@@ -25,11 +28,9 @@ fn a_job_starts_again_when_its_node_is_lost_and_never_runs_twice() {
     let id = play(&lab, &lab.user(), "start_counter /data --not-on node1");
     let node = lab.sh("node1", &format!("mosq list --json {id} | python3 -S /srv/field.py node")).ok();
     lab.verb("partition", &[node.trim()]).ok();
-    wait_for("a second start", || (lab.sh("node1", "wc -l </data/starts").ok() == "2\n").then_some(()));
+    wait_until("a second start", || lab.sh("node1", "wc -l </data/starts").ok() == "2\n");
     lab.verb("heal", &[]).ok();
-    wait_for("the end of the first", || {
-        (lab.sh(node.trim(), "pgrep -f '^sh -c echo'").status == 1).then_some(())
-    });
+    wait_until("the end of the first", || lab.sh(node.trim(), "pgrep -f '^sh -c echo'").status == 1);
     play(&lab, &lab.user(), &format!("end_counter /data {id} 2"));
 }
 
@@ -113,20 +114,12 @@ fn another_node_takes_the_queue_over_with_postgresql() {
     lab.sh(other, &format!("mosq wait {} && test -e /data/next", next.trim())).ok();
 }
 
-fn number(variable: &str, default: u64) -> u64 {
-    std::env::var(variable).map_or(default, |text| text.parse().expect("a number"))
-}
-
 /// Kills daemons, nodes and the database at random while jobs with dependencies are submitted and run. `QUEUE_JOBS` and
 /// `QUEUE_SEED` choose the run.
 fn survive_kills(lab: &Lab, postgres: Option<&Postgres>) {
-    let (jobs, seed) = (number("QUEUE_JOBS", 150), number("QUEUE_SEED", 1));
-    let mut random = (0u64..).map(|step| {
-        let mut hasher = std::hash::DefaultHasher::new();
-        std::hash::Hash::hash(&(seed, step), &mut hasher);
-        std::hash::Hasher::finish(&hasher)
-    });
-    let mut pick = |below: u64| random.next().unwrap_or(0) % below;
+    let (jobs, seed) = (setting("QUEUE_JOBS", 150), setting("QUEUE_SEED", 1));
+    let mut dice = SmallRng::seed_from_u64(seed);
+    let mut pick = |below: u64| dice.random_range(0..below);
     lab.put("crowd.sh", include_str!("../../../programs/queue/crowd.sh"));
     lab.sh("node1", "cp /srv/crowd.sh /data; touch /data/killed").ok();
     let submit = || lab.start("node2", &format!("bash /data/crowd.sh submit {jobs} {seed}"));

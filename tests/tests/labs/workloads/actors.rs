@@ -6,6 +6,7 @@ use systest::lab::Lab;
 use systest::setting;
 
 const STEPS: u64 = 800;
+const ALL_WAYS: &str = "node2 node3 node2 node3 node1";
 
 /// Runs the family at home, and then under moves of all manners. It prints the first lines that differ.
 const COMPARE: &str = r#"cd /srv/jobs; mkdir -m 777 home$seed away$seed
@@ -59,21 +60,13 @@ fn compare_apart(program: &str, length: u64, nodes: &str) {
 #[test]
 fn workers_on_several_nodes_have_the_results_that_they_have_at_home() {
     require_labs!();
-    compare_apart(
-        include_str!("../../../programs/workloads/actors/apart.py"),
-        STEPS,
-        "node2 node3 node2 node3 node1",
-    );
+    compare_apart(include_str!("../../../programs/workloads/actors/apart.py"), STEPS, ALL_WAYS);
 }
 
 #[test]
 fn workers_that_treat_many_files_alike_have_the_results_that_they_have_at_home() {
     require_labs!();
-    compare_apart(
-        include_str!("../../../programs/workloads/actors/habits.py"),
-        120,
-        "node2 node3 node2 node3 node1",
-    );
+    compare_apart(include_str!("../../../programs/workloads/actors/habits.py"), 120, ALL_WAYS);
 }
 
 #[test]
