@@ -56,7 +56,7 @@ pub const FEATURES: &[Feature] = &[
     (
         "files that such a job has changed away are put back by hand or by a successor",
         Yes(
-            "tests/tests/labs/recovery/shelves.rs",
+            "tests/tests/labs/recovery/buckets.rs",
             "a_successor_takes_back_the_names_that_the_job_has_changed_away",
         ),
         Instead("does not apply"),
@@ -65,7 +65,7 @@ pub const FEATURES: &[Feature] = &[
     (
         "a job with checkpoints loses its home",
         Yes(
-            "tests/tests/labs/recovery/shelves.rs",
+            "tests/tests/labs/recovery/buckets.rs",
             "one_node_takes_over_the_job_of_a_dead_home_but_not_of_one_that_is_only_cut_off",
         ),
         Same,

@@ -1,15 +1,15 @@
 //! Rows of the feature table about sockets.
 
 use super::{
-    CLIENTS, DESCRIBE, Feature, HOME_SOCKETS, INET, INTERNET, Instead, LOOPBACK, NATIVES, OTHERS, Refused,
-    SOCKETS, Yes,
+    CLIENTS, DESCRIBE, Feature, HOME_SOCKETS, INET, INTERNET, Instead, LOCAL_CHILDREN, LOOPBACK, OTHERS,
+    Refused, SOCKETS, Yes,
 };
 
 pub const FEATURES: &[Feature] = &[
     (
         "pairs of Unix sockets (socketpair)",
         Yes(SOCKETS, "pairs"),
-        Yes(NATIVES, "pairs_of_sockets_go_along"),
+        Yes(LOCAL_CHILDREN, "pairs_of_sockets_go_along"),
         "SO_PEERCRED tells another PID after a move",
     ),
     (

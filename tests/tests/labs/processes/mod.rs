@@ -3,7 +3,7 @@
 mod group_signals;
 mod job_control;
 mod leaders;
-mod natives;
+mod local_children;
 mod new_pids;
 pub mod new_programs;
 mod seen_at_home;

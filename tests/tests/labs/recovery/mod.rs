@@ -1,5 +1,6 @@
 //! Faults of processes, nodes and links, and the checkpoints that outlive them.
 
+mod buckets;
 mod casualties;
 mod checkpoints;
 mod cuts;
@@ -8,4 +9,3 @@ mod fault_matrix;
 mod faults;
 mod instalments;
 mod rounds;
-mod shelves;

@@ -68,7 +68,7 @@ fn a_process_from_home_runs_another_program_where_it_is() {
 }
 
 /// Pairs of sockets from home and from a host, with messages in them, one end closed, and one that a child has.
-const PAIRS: &str = include_str!("../../../programs/processes/natives/pairs.py");
+const PAIRS: &str = include_str!("../../../programs/processes/local_children/pairs.py");
 
 #[test]
 fn pairs_of_sockets_go_along() {
@@ -89,10 +89,10 @@ fn pairs_of_sockets_go_along() {
 }
 
 /// Counts in a file under a lock of each kind. With an argument, holds a lock at its end.
-const LOCKS: &str = include_str!("../../../programs/processes/natives/locks.py");
+const LOCKS: &str = include_str!("../../../programs/processes/local_children/locks.py");
 
 /// Waits for a lock with a limit of time, and then for ever.
-const WAITS: &str = include_str!("../../../programs/processes/natives/waits.py");
+const WAITS: &str = include_str!("../../../programs/processes/local_children/waits.py");
 
 #[test]
 fn files_are_locked_at_home() {
@@ -207,7 +207,7 @@ wait("1"); os.mkdir("new"); subprocess.run(["new/../whoever", "-u"])
 #[test]
 fn limits_and_groups_of_a_child_come_home() {
     let lab = still_lab!(3);
-    let text = include_str!("../../../programs/processes/natives/limited_child.py");
+    let text = include_str!("../../../programs/processes/local_children/limited_child.py");
     let start = "import os\nwhile not os.path.exists('/srv/jobs/go'): pass\n";
     lab.put("jobs/script", format!("{start}{text}"));
     let running = lab.start_away("away", "cd /srv/jobs && mosrun -J away python3 script");

@@ -99,7 +99,7 @@ impl Site {
     fn start_anywhere(&self, place: &str) -> Running {
         let options = format!("-J count -A 500ms -C {place} --restart anywhere --patience 4s");
         let job = self.start("node1", &format!("mosrun {options} {COUNTER} >count"));
-        // A checkpoint takes half a second at least, and a home tells its wills every two seconds.
+        // A checkpoint takes half a second at least, and a home tells its takeover records every two seconds.
         wait_for("checkpoints", || (self.listed(place).last()?["number"].as_u64()? >= 10).then_some(()));
         job
     }
@@ -191,7 +191,7 @@ fn a_successor_takes_back_the_names_that_the_job_has_changed_away() {
     let _job = site.start("node1", &format!("echo old >a; mosrun {options} sh -c '{mover}'"));
     site.lab.await_job("node1", "mover");
     site.lab.migrate("mover", "node2");
-    // A home tells its wills every two seconds.
+    // A home tells its takeover records every two seconds.
     site.sh("node1", "mosctl checkpoint job:mover && sleep 5 && touch go").ok();
     let moved = || fs::read_to_string(site.shared.path().join("b")).unwrap_or_default();
     wait_until("the changes", || moved() == "old\nnode1\n");
