@@ -173,7 +173,7 @@ pub enum RunOrder {
     Abandon(u64),
     /// A new [`Part::limit_ms`].
     Limit(Option<u64>),
-    /// The answer to [`Report::Outgrown`]: its new memory. `None`: it gets no more.
+    /// The answer to [`RunReport::Outgrown`]: its new memory. `None`: it gets no more.
     Memory(Option<u64>),
 }
 

@@ -1,6 +1,6 @@
 //! Names of a job's files, with placeholders as in sbatch(1).
 
-use crate::{TaskId, Text};
+use crate::{Placement, TaskId, Text};
 
 /// The index that stands for none, as Slurm writes it.
 const NO_INDEX: u32 = u32::MAX - 1;
@@ -22,6 +22,14 @@ pub struct Values<'a> {
     pub step: Option<u32>,
     /// `%t`.
     pub rank: u32,
+}
+
+impl<'a> Values<'a> {
+    /// Those of a task's script on a node.
+    pub fn of(placement: &'a Placement, name: &'a str, node: (&'a str, u32)) -> Values<'a> {
+        let Placement { task, number, .. } = *placement;
+        Values { task, number, name, user: &placement.user.1, node, step: None, rank: 0 }
+    }
 }
 
 /// Fills in the placeholders. `%4a` has four digits at least, and `%%` is `%`.

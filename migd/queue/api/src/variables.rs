@@ -189,14 +189,8 @@ impl Task<'_> {
         all.set_bytes("SGE_O_WORKDIR", &launch.submit_folder);
         script.into_iter().for_each(|path| all.set_bytes("JOB_SCRIPT", path));
         host_file.into_iter().for_each(|path| all.set_bytes("PE_HOSTFILE", path));
-        let values = Values {
-            task: placement.task,
-            number: placement.number,
-            name: &spec.name,
-            user: &placement.user.1,
-            node: here.map_or(("", 0), |(at, share)| (&share.node, at as u32)),
-            ..Values::default()
-        };
+        let node = here.map_or(("", 0), |(at, share)| (share.node.as_str(), at as u32));
+        let values = Values::of(placement, &spec.name, node);
         let path = |file: &Text| launch.folder.path().join(pattern::expand(file, &values).path()).into();
         all.set_bytes("SGE_STDIN_PATH", &launch.stdin.as_ref().map_or("/dev/null".into(), path));
         all.set_bytes("SGE_STDOUT_PATH", &path(&launch.stdout));

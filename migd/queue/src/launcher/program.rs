@@ -12,18 +12,8 @@ use std::path::PathBuf;
 
 /// The path that a pattern such as `slurm-%j.out` stands for.
 fn path_of(place: &Place, part: &Part, name: &Text) -> PathBuf {
-    let (placement, work) = (&part.placement, &place.work);
-    let (task, number, node) =
-        (placement.task, placement.number, (placement.shares[part.share].node.as_str(), 0));
-    let values = pattern::Values {
-        task,
-        number,
-        name: &work.spec.name,
-        user: &work.owner.name,
-        node,
-        step: None,
-        rank: 0,
-    };
+    let node = (part.placement.shares[part.share].node.as_str(), 0);
+    let values = pattern::Values::of(&part.placement, &place.work.spec.name, node);
     pattern::expand(name, &values).path().into()
 }
 

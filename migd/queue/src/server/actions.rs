@@ -95,11 +95,8 @@ impl Server {
             &RunOrder::Stop { at_once: false },
         );
         let Some(job) = self.jobs.get_mut(id) else { return 0 };
-        let returning: Vec<u32> = job
-            .returning()
-            .map(|(index, _)| index)
-            .filter(|index| wanted.is_none_or(|it| it.contains(*index)))
-            .collect();
+        let returning = among(job.live.iter(), wanted).filter(|(_, task)| task.state != State::Running);
+        let returning: Vec<u32> = returning.map(|(index, _)| index).collect();
         let saved = job.take_saved(wanted);
         let returning: Vec<_> = returning.iter().filter_map(|index| job.live.remove_entry(index)).collect();
         let count = running + (saved.len() + returning.len()) as u64;
@@ -280,10 +277,9 @@ impl Server {
         after.retain(|one| {
             one.condition == queue_api::Condition::Singleton || self.jobs.get(one.on.job).is_some()
         });
-        self.jobs
-            .get_mut(id)
-            .into_iter()
-            .for_each(|job| (job.record.spec.after, job.allowed.0) = (after.clone(), 0));
+        if let Some(job) = self.jobs.get_mut(id) {
+            (job.record.spec.after, job.allowed.0) = (after, 0);
+        }
         self.jobs.connect(id, self.now_ms);
         self.jobs.announce(id, &[], self.now_ms);
         self.changed(id, true);

@@ -33,6 +33,13 @@ pub enum Then {
     Retry(Client, Request, Vec<u64>),
 }
 
+impl Then {
+    /// Whether a user waits for it.
+    fn has_client(&self) -> bool {
+        matches!(self, Then::Accept(..) | Then::Answer(..) | Then::Retry(..))
+    }
+}
+
 /// Jobs that were read, and the tasks whose own numbers were asked for.
 #[derive(Default)]
 pub struct Loaded {
@@ -140,7 +147,7 @@ impl Disk {
     }
 
     pub fn then(&mut self, then: Then) {
-        if !matches!(then, Then::Settle(..) | Then::Forget(..) | Then::Open(_)) {
+        if then.has_client() {
             self.hurry();
         }
         self.then.push(then);
@@ -181,12 +188,7 @@ impl Disk {
         if has_failed {
             batch.submitted.clear();
             self.batch.add_earlier(batch);
-            self.then.splice(
-                0..0,
-                all.extract_if(.., |then| {
-                    matches!(then, Then::Settle(..) | Then::Forget(..) | Then::Open(_))
-                }),
-            );
+            self.then.splice(0..0, all.extract_if(.., |then| !then.has_client()));
             self.not_before_ms = now_ms + RETRY_MS;
         } else if let Some(meta) = batch.meta {
             self.numbers_below = meta.numbers_below;

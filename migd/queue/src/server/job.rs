@@ -17,6 +17,7 @@ pub enum Verdict {
 }
 
 /// A job. Each of its tasks is in one of `waiting`, `blocked`, `live`, `completed` and `failed`, or its end is on the way to the disk.
+#[derive(Default)]
 pub struct Job {
     pub record: JobRecord,
     pub program: Arc<Program>,
@@ -51,24 +52,7 @@ pub struct Job {
 
 impl From<Stored> for Job {
     fn from(Stored { record, program, tasks }: Stored) -> Job {
-        let mut job = Job {
-            waiting: record.indices(),
-            record,
-            program,
-            blocked: Indices::default(),
-            live: BTreeMap::new(),
-            completed: Indices::default(),
-            failed: Indices::default(),
-            saved: BTreeMap::new(),
-            obstacle: None,
-            wait: None,
-            unfit: BTreeSet::new(),
-            allowed: (0, Arc::default()),
-            is_too_large: false,
-            is_inherited: false,
-            waiters: Vec::new(),
-            holder: None,
-        };
+        let mut job = Job { waiting: record.indices(), record, program, ..Job::default() };
         for index in job.record.cancelled.iter().flat_map(|cancelled| cancelled.indices.iter()) {
             job.waiting.remove(index);
             job.failed.insert(index);

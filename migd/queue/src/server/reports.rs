@@ -82,13 +82,7 @@ impl Server {
 
     /// Makes the server's runs on a node those that its launcher has.
     fn compare(&mut self, node: usize, held: Vec<Held>) {
-        let is_missing = |run: &&super::runs::Run| {
-            run.parts.iter().any(|(own, end)| *own == node && end.is_none())
-                && held.iter().all(|one| one.part.serial != run.serial)
-        };
-        for serial in Vec::from_iter(self.runs.values().filter(is_missing).map(|run| run.serial)) {
-            self.lose(serial, node);
-        }
+        self.lose_all_but(node, &held);
         for one in held {
             let serial = one.part.serial;
             if self.is_unrecorded(&one) {
@@ -168,14 +162,21 @@ impl Server {
         self.end_part(serial, node, End { cause: Cause::Lost, ran_ms, note, ..End::default() });
     }
 
+    /// Loses the parts on a node that have not ended, and that its launcher does not hold.
+    fn lose_all_but(&mut self, node: usize, held: &[Held]) {
+        let is_missing = |run: &&super::runs::Run| {
+            run.parts.iter().any(|(own, end)| *own == node && end.is_none())
+                && held.iter().all(|one| one.part.serial != run.serial)
+        };
+        for serial in Vec::from_iter(self.runs.values().filter(is_missing).map(|run| run.serial)) {
+            self.lose(serial, node);
+        }
+    }
+
     /// Ends the runs of a node that has been silent for so long that it has paused them, if it lives.
     pub(super) fn give_up(&mut self, node: usize) {
         self.nodes[node].is_accounted_for = true;
-        let has_part =
-            |run: &&super::runs::Run| run.parts.iter().any(|(own, end)| *own == node && end.is_none());
-        for serial in Vec::from_iter(self.runs.values().filter(has_part).map(|run| run.serial)) {
-            self.lose(serial, node);
-        }
+        self.lose_all_but(node, &[]);
         self.nodes.set_on_disk(node, false);
         if self.disk.meta.nodes.remove(&self.nodes[node].name) {
             tracing::warn!(node = self.nodes[node].name, "the queue gives a silent node up");

@@ -8,8 +8,8 @@ use crate::error;
 use crate::store::is_chosen;
 use api::{ApiError, ErrorKind};
 use queue_api::{
-    Action, Change, Condition, Dependency, Details, Entry, Filter, Indices, Launch, MAX_ARRAY, NodeEntry,
-    Overview, QueueEntry, Request, Response, Target, TaskId,
+    Action, Change, Condition, Dependency, Details, Entry, Filter, Indices, MAX_ARRAY, NodeEntry, Overview,
+    QueueEntry, Request, Response, Target, TaskId,
 };
 use std::collections::{BTreeMap, HashMap};
 
@@ -180,10 +180,7 @@ impl Server {
 
     fn show(&mut self, client: &Client, target: Target) -> Result<(), ApiError> {
         let job = self.job_of(&target).ok_or_else(|| unknown(&target))?;
-        let launch = || Launch {
-            environment: job.program.environment.variables.clone(),
-            ..job.program.launch.clone()
-        };
+        let launch = || job.program.whole();
         let details = Details {
             spec: job.record.spec.clone(),
             launch: client.owner.may_act_for(job.record.owner.uid, &job.record.owner.name).then(launch),
@@ -199,10 +196,9 @@ impl Server {
         let job = self.job_of(&target).ok_or_else(|| unknown(&target))?;
         let indices =
             target.indices.map(|indices| indices.iter().filter(|index| job.has_task(*index)).collect());
-        self.jobs
-            .get_mut(target.job)
-            .into_iter()
-            .for_each(|job| job.waiters.push((indices.clone(), client.clone())));
+        if let Some(job) = self.jobs.get_mut(target.job) {
+            job.waiters.push((indices, client.clone()));
+        }
         self.wake_waiters(target.job);
         Ok(())
     }

@@ -6,7 +6,7 @@ use super::nodes::Nodes;
 use crate::link::{Cause, End, Order, Part, RunOrder, Serial, Work};
 use crate::store::records::{JobRecord, TaskRecord};
 use loadsched::queue::{self as order, Amount};
-use queue_api::{Exit, Launch, Placement, Response, Share, State, Sum, node_order};
+use queue_api::{Exit, Placement, Response, Share, State, Sum, node_order};
 use std::collections::BTreeMap;
 
 /// How often a task is started again after the loss of a node. It may be the cause.
@@ -176,13 +176,9 @@ impl Server {
         for (share, (node, _)) in self.runs.get(&part.serial)?.parts.iter().enumerate() {
             let node = &mut self.nodes[*node];
             if node.work.replace(id) != Some(id) {
-                let launch = Launch {
-                    environment: job.program.environment.variables.clone(),
-                    ..job.program.launch.clone()
-                };
                 node.send(Order::Work(Box::new(Work {
                     spec: job.record.spec.clone(),
-                    launch,
+                    launch: job.program.whole(),
                     owner: job.record.owner.clone(),
                 })));
             }

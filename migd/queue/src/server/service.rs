@@ -2,14 +2,13 @@
 
 use super::disk::Disk;
 use super::{Event, Inheritance, Rules, Server, jobs};
-use crate::Cluster;
 use crate::link::{self, Caller, Report, Stream};
 use crate::store::{Location, Store};
+use crate::{Cluster, Later};
 use anyhow::Result;
 use loadsched::queue::Usage;
 use setup::config::Config;
 use std::collections::{BTreeSet, HashMap};
-use std::pin::Pin;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 use tokio::sync::{Semaphore, mpsc, oneshot};
@@ -23,8 +22,7 @@ const DIAL_PAUSE: Duration = Duration::from_millis(500);
 const DIAL_LIMIT: Duration = Duration::from_secs(10);
 
 /// Connects with the launcher of a node.
-pub type Dial =
-    Arc<dyn Fn(Arc<str>, Caller) -> Pin<Box<dyn Future<Output = Result<Stream>> + Send>> + Send + Sync>;
+pub type Dial = Arc<dyn Fn(Arc<str>, Caller) -> Later<'static, Result<Stream>> + Send + Sync>;
 
 /// The way to a server that runs.
 #[derive(Clone)]

@@ -64,6 +64,13 @@ pub struct Program {
     pub environment: Arc<Environment>,
 }
 
+impl Program {
+    /// The launch with its environment.
+    pub fn whole(&self) -> Launch {
+        Launch { environment: self.environment.variables.clone(), ..self.launch.clone() }
+    }
+}
+
 /// The variables of jobs.
 #[derive(Debug, Default)]
 pub struct Environment {

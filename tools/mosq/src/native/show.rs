@@ -69,10 +69,9 @@ pub fn show(common: &Common, target: &Target) -> Ending {
         ("errors", launch.as_ref().and_then(|launch| file(launch.stderr.as_ref()?))),
     ];
     for (name, value) in facts {
-        value
-            .filter(|value| !value.is_empty())
-            .into_iter()
-            .for_each(|value| output::line(&format!("{name:<11}{value}")));
+        if let Some(value) = value.filter(|value| !value.is_empty()) {
+            output::line(&format!("{name:<11}{value}"));
+        }
     }
     if entries.len() > 1 {
         output::raw(&format!("\n{}", super::list::table(&entries)));

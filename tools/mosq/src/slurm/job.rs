@@ -202,7 +202,6 @@ fn add_gpus(needs: &mut Resources, option: &str, amount: &str) -> Result<(), Str
 }
 
 fn export(list: &Text, draft: &mut Draft) {
-    let mut words = Vec::new();
     let mut quote = None;
     // Commas in quotes belong to a value.
     let is_between = |byte: &u8| {
@@ -211,7 +210,7 @@ fn export(list: &Text, draft: &mut Draft) {
         }
         *byte == b',' && quote.is_none()
     };
-    words.extend(list.0.split(is_between).map(|word| Text(word.into())));
+    let mut words = Vec::from_iter(list.0.split(is_between).map(|word| Text(word.into())));
     if !words.iter().any(|word| word.0.eq_ignore_ascii_case(b"all")) {
         draft.keep_few_variables();
     }

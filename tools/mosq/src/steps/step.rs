@@ -101,9 +101,8 @@ impl Starter<'_> {
 
     fn path(&self, file: &Text, place: usize, rank: u32) -> PathBuf {
         let Inside { placement, name, .. } = self.inside;
-        let (task, number, user, node) =
-            (placement.task, placement.number, &placement.user.1, (self.node(place), place as u32));
-        let values = Values { task, number, name, user, node, step: Some(self.id), rank };
+        let node = (self.node(place), place as u32);
+        let values = Values { step: Some(self.id), rank, ..Values::of(placement, name, node) };
         self.plan.draft.launch.folder.path().join(pattern::expand(file, &values).path())
     }
 
