@@ -1,7 +1,7 @@
 //! Timers of every kind: the time left and the timer's clock must agree, however long a dump takes.
 
 use crate::calls::{block, ok, set_of, tid, time_on};
-use crate::{Meeting, fail, join, same};
+use crate::{Meeting, fail, join, same, wait_until};
 use std::mem::zeroed;
 use std::ptr::null_mut;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -96,12 +96,13 @@ fn settime_flags(fd: i32) -> String {
     line.unwrap_or_default().to_string()
 }
 
-/// Makes a timer that has reported an overrun of `count`, and goes off next in 15 s.
+/// Makes a timer that has reported an overrun of `count`, and goes off next as late as the clock allows.
 fn overrun(clock: i32, signal: i32, count: i64) -> (libc::timer_t, i64) {
-    const INTERVAL: i64 = 20 * SECOND;
+    // The first expiration cannot lie before the start of the clock.
+    let interval = (now(clock) / (count + 1)).min(1000 * SECOND);
     let timer = create(clock, libc::SIGEV_SIGNAL, signal, 0);
-    let due = now(clock) + 15 * SECOND;
-    set(timer, libc::TIMER_ABSTIME, due - (count + 1) * INTERVAL, INTERVAL);
+    let due = now(clock) + interval * 3 / 4;
+    set(timer, libc::TIMER_ABSTIME, due - (count + 1) * interval, interval);
     same("the overrun at first", take(signal, SECOND), Some(count as i32));
     (timer, due)
 }
@@ -199,9 +200,7 @@ impl Worker {
         burn();
         let second = rests();
         ROUND.store(1, Ordering::SeqCst);
-        while BURNT.load(Ordering::SeqCst) == 0 {
-            std::thread::sleep(std::time::Duration::from_millis(5));
-        }
+        wait_until("the worker does not work", || BURNT.load(Ordering::SeqCst) > 0);
         let third = rests();
         for (n, (name, _)) in self.timers.iter().enumerate() {
             // The worker wakes now and then during this time.
@@ -322,8 +321,10 @@ pub fn run(meeting: &Meeting) {
     same("signals taken already", (take(told, 0), take(by_day, 0)), (None, None));
     // Missed expirations count from the last move on.
     std::thread::sleep(std::time::Duration::from_nanos(OFTEN as u64));
+    let before = now(libc::CLOCK_MONOTONIC);
     let (first, second) = (take(waits, 0), take(waits, 0));
-    if first.is_none_or(|overrun| overrun < 1) || second.is_some() {
+    let has_expired_since = left(often) + now(libc::CLOCK_MONOTONIC) - OFTEN >= before;
+    if first.is_none_or(|overrun| overrun < 1) || (second.is_some() && !has_expired_since) {
         fail(&format!("what was pending of a timer has overruns {first:?}, {second:?}"));
     }
     if take(waits, SECOND).is_none() {
@@ -351,10 +352,8 @@ pub fn run(meeting: &Meeting) {
         fail(&format!("interval timers have {virtual_left:?} and {prof_left:?} left"));
     }
     same("a timer that is due", take(fires, 20 * SECOND), Some(0));
-    if CALLED.load(Ordering::SeqCst) <= calls {
-        fail("a timer that calls a function does not do so any more");
-    }
     if now(libc::CLOCK_MONOTONIC) < soon_due {
         fail("a timer has fired early");
     }
+    wait_until("a timer calls its function no more", || CALLED.load(Ordering::SeqCst) > calls);
 }

@@ -5,7 +5,6 @@ use crate::{Meeting, fail, same, wait_until};
 use std::ffi::CString;
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
-use std::ptr::null_mut;
 
 fn open(path: &Path, flags: i32) -> i32 {
     let path = CString::new(path.as_os_str().as_bytes()).expect("no NUL in the path");
@@ -62,19 +61,25 @@ fn dup_to(fd: i32, number: i32, flags: i32) -> i32 {
 }
 
 fn timer_fd(first_ms: i64, interval_ms: i64) -> i32 {
+    // SAFETY: no pointers.
+    let fd = ok("timerfd_create", unsafe { libc::timerfd_create(libc::CLOCK_MONOTONIC, libc::TFD_NONBLOCK) });
+    set_timer(fd, first_ms, interval_ms);
+    fd
+}
+
+/// Sets a timerfd, and gives the whole seconds that it had left.
+fn set_timer(fd: i32, first_ms: i64, interval_ms: i64) -> i64 {
     let spec = libc::itimerspec { it_interval: millis(interval_ms), it_value: millis(first_ms) };
-    // SAFETY: `spec` outlives the call.
-    unsafe {
-        let fd = ok("timerfd_create", libc::timerfd_create(libc::CLOCK_MONOTONIC, libc::TFD_NONBLOCK));
-        ok("timerfd_settime", libc::timerfd_settime(fd, 0, &raw const spec, null_mut()));
-        fd
-    }
+    let mut old = spec;
+    // SAFETY: both outlive the call.
+    ok("timerfd_settime", unsafe { libc::timerfd_settime(fd, 0, &raw const spec, &raw mut old) });
+    old.it_value.tv_sec
 }
 
 struct Kernel {
     count: i32,
     semaphore: i32,
-    soon: i32,
+    far: i32,
     expired: i32,
     signals: i32,
     small: [i32; 2],
@@ -112,13 +117,13 @@ impl Kernel {
         let (epoll, outer) = unsafe {
             (ok("epoll", libc::epoll_create1(libc::EPOLL_CLOEXEC)), ok("epoll", libc::epoll_create1(0)))
         };
-        let (soon, expired) = (timer_fd(2_500, 0), timer_fd(1, 1));
+        let (far, expired) = (timer_fd(10_000_000, 0), timer_fd(1, 1));
         watch(epoll, small[0], 11);
-        watch(epoll, soon, 12);
+        watch(epoll, far, 12);
         watch(epoll, signals, 13);
         watch(outer, epoll, 21);
         std::thread::sleep(std::time::Duration::from_millis(50));
-        Kernel { count, semaphore, soon, expired, signals, small, full, orphan, epoll, outer }
+        Kernel { count, semaphore, far, expired, signals, small, full, orphan, epoll, outer }
     }
 
     fn check(&self) {
@@ -144,8 +149,12 @@ impl Kernel {
             [read(self.orphan, 9), read(self.orphan, 9)],
             [b"left".to_vec(), vec![]],
         );
+        let left = set_timer(self.far, 1, 0);
+        if !(9_000..=10_000).contains(&left) {
+            fail(&format!("a timerfd had {left} s left"));
+        }
         wait_until("the timerfd has not expired", || ready(self.epoll) == [12]);
-        same("a timerfd", word(self.soon), 1);
+        same("a timerfd", word(self.far), 1);
     }
 }
 

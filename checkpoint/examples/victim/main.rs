@@ -140,6 +140,7 @@ fn main() {
         "waits" => waits::run(&meeting),
         "cpu-sleep" => waits::on_cpu_time(&meeting),
         "restart" => restart::run(&meeting),
+        "sleeper" => restart::sleeper(&meeting),
         "handlers" => restart::with_handlers(&meeting),
         other if busy::run(other, &meeting) => {}
         other if scale::run(other, &meeting) => {}

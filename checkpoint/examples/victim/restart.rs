@@ -15,11 +15,13 @@ const LATE: f64 = 0.3;
 pub static UP: AtomicI32 = AtomicI32::new(0);
 /// Time in which nothing has run, ms: no time-out may take longer by more than that.
 static FROZEN: AtomicI32 = AtomicI32::new(0);
+/// Number of looks at the clock whose gaps are in [`FROZEN`].
+static LOOKS: AtomicU32 = AtomicU32::new(0);
 
 /// Adds up the gaps in which nothing has run.
 pub fn watch_gaps() {
-    std::thread::spawn(|| {
-        let mut last = now();
+    let mut last = now();
+    std::thread::spawn(move || {
         loop {
             std::thread::sleep(std::time::Duration::from_millis(2));
             let time = now();
@@ -27,6 +29,7 @@ pub fn watch_gaps() {
             if gap > 20.0 {
                 FROZEN.fetch_add(gap as i32, Ordering::SeqCst);
             }
+            LOOKS.fetch_add(1, Ordering::SeqCst);
             last = time;
         }
     });
@@ -57,10 +60,33 @@ pub fn waits(
         let errno = if got < 0 { errno() } else { 0 };
         let took = now() - begun;
         same(name, (got, errno), wanted);
+        // The call may have ended in a gap that is not counted yet. The next look may have begun before that gap.
+        let looks = LOOKS.load(Ordering::SeqCst);
+        wait_until("the gaps are not watched", || LOOKS.load(Ordering::SeqCst) >= looks + 2);
         let frozen = f64::from(FROZEN.load(Ordering::SeqCst)) / 1000.0;
         let wait = WAIT as f64 / 1000.0;
         if !(wait - 0.003..wait + frozen + LATE).contains(&took) {
             fail(&format!("{name} has taken {took:.3} s, of which {frozen:.3} s were a freeze"));
+        }
+    })
+}
+
+/// Like [`waits`], but the wait only must not end early: its clock goes on while nothing runs, or another thread ends it.
+pub fn waits_at_least(
+    clock: i32,
+    name: &'static str,
+    wanted: (i64, i32),
+    call: impl FnOnce() -> i64 + Send + 'static,
+) -> JoinHandle<()> {
+    std::thread::spawn(move || {
+        let end = end_on(clock);
+        UP.fetch_add(1, Ordering::SeqCst);
+        let got = call();
+        let errno = if got < 0 { errno() } else { 0 };
+        same(name, (got, errno), wanted);
+        let time = time_on(clock);
+        if (time.tv_sec, time.tv_nsec) < (end.tv_sec, end.tv_nsec) {
+            fail(&format!("{name} has ended early"));
         }
     })
 }
@@ -170,7 +196,7 @@ pub fn run(meeting: &Meeting) {
     let mut threads = timeouts();
     threads.push(sleeps_with_nowhere_to_write());
     let [reading, writing] = pipe(0);
-    threads.push(waits("read", (5, 0), move || {
+    threads.push(waits_at_least(libc::CLOCK_MONOTONIC, "read", (5, 0), move || {
         let mut bytes = [0u8; 5];
         // SAFETY: the buffer has the length given.
         let got = unsafe { libc::read(reading, bytes.as_mut_ptr().cast(), 5) };
@@ -192,6 +218,20 @@ static HANDLED: AtomicI32 = AtomicI32::new(0);
 
 extern "C" fn handled(_: i32) {
     HANDLED.fetch_add(1, Ordering::SeqCst);
+}
+
+/// Sleeps until SIGUSR1 comes, and prints how much of the sleep's time the kernel has counted, ns.
+pub fn sleeper(meeting: &Meeting) {
+    const SECONDS: i64 = 10_000;
+    // SAFETY: the handler only counts.
+    unsafe { libc::signal(libc::SIGUSR1, handled as extern "C" fn(i32) as usize) };
+    meeting.tell_ready();
+    let mut left = millis(0);
+    // SAFETY: both times outlive the call.
+    let got =
+        unsafe { libc::clock_nanosleep(libc::CLOCK_MONOTONIC, 0, &millis(SECONDS * 1000), &raw mut left) };
+    same("the sleep, and signals handled", (got, HANDLED.load(Ordering::SeqCst)), (libc::EINTR, 1));
+    println!("{}", (SECONDS - left.tv_sec) * 1_000_000_000 - left.tv_nsec);
 }
 
 /// Is frozen in calls while signals with handlers are pending. When the process goes on, the kernel repeats or ends

@@ -1,32 +1,12 @@
 //! Waits until a time and for locks that the freeze interrupts.
 
 use crate::calls::{millis, now, time_on};
-use crate::restart::{UP, WAIT, end_on, errno, pause_while_all_wait, waits, watch_gaps};
+use crate::restart::{UP, WAIT, end_on, errno, pause_while_all_wait, waits, waits_at_least, watch_gaps};
 use crate::{Meeting, fail, join, same, wait_until};
 use std::mem::zeroed;
 use std::ptr::{null, null_mut};
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::thread::JoinHandle;
-
-/// Like [`waits`], for a clock that goes on while nothing runs: the wait must not end early.
-fn waits_by_day(
-    clock: i32,
-    name: &'static str,
-    wanted: (i64, i32),
-    call: impl FnOnce() -> i64 + Send + 'static,
-) -> JoinHandle<()> {
-    std::thread::spawn(move || {
-        let end = end_on(clock);
-        UP.fetch_add(1, Ordering::SeqCst);
-        let got = call();
-        let errno = if got < 0 { errno() } else { 0 };
-        same(name, (got, errno), wanted);
-        let time = time_on(clock);
-        if (time.tv_sec, time.tv_nsec) < (end.tv_sec, end.tv_nsec) {
-            fail(&format!("{name} has ended early"));
-        }
-    })
-}
 
 /// Waits until a given time, on clocks of every kind.
 fn deadlines() -> Vec<JoinHandle<()>> {
@@ -38,14 +18,19 @@ fn deadlines() -> Vec<JoinHandle<()>> {
         }
     };
     vec![
-        waits_by_day(libc::CLOCK_REALTIME, "sleep until a time of day", (0, 0), sleep(libc::CLOCK_REALTIME)),
+        waits_at_least(
+            libc::CLOCK_REALTIME,
+            "sleep until a time of day",
+            (0, 0),
+            sleep(libc::CLOCK_REALTIME),
+        ),
         waits("sleep until a time since boot", (0, 0), sleep(libc::CLOCK_BOOTTIME)),
-        waits_by_day(libc::CLOCK_TAI, "sleep until an atomic time", (0, 0), sleep(libc::CLOCK_TAI)),
+        waits_at_least(libc::CLOCK_TAI, "sleep until an atomic time", (0, 0), sleep(libc::CLOCK_TAI)),
         waits("clock_nanosleep by day", (0, 0), || {
             // SAFETY: as above.
             unsafe { libc::clock_nanosleep(libc::CLOCK_REALTIME, 0, &millis(WAIT), null_mut()) }.into()
         }),
-        waits_by_day(libc::CLOCK_REALTIME, "futex until a time of day", (-1, libc::ETIMEDOUT), || {
+        waits_at_least(libc::CLOCK_REALTIME, "futex until a time of day", (-1, libc::ETIMEDOUT), || {
             let word = AtomicU32::new(5);
             let wait = libc::FUTEX_WAIT_BITSET | libc::FUTEX_CLOCK_REALTIME;
             let end = end_on(libc::CLOCK_REALTIME);
@@ -62,7 +47,7 @@ fn deadlines() -> Vec<JoinHandle<()>> {
             // SAFETY: all outlive the call.
             unsafe { libc::syscall(SYS_FUTEX_WAITV, waiter.as_ptr(), 1, 0, &end, libc::CLOCK_MONOTONIC) }
         }),
-        waits_by_day(libc::CLOCK_REALTIME, "a mutex until a time of day", (-1, libc::ETIMEDOUT), || {
+        waits_at_least(libc::CLOCK_REALTIME, "a mutex until a time of day", (-1, libc::ETIMEDOUT), || {
             // SAFETY: the mutex is initialised, locked by this thread, and outlives the calls.
             unsafe {
                 let mut mutex: libc::pthread_mutex_t = zeroed();
@@ -99,11 +84,11 @@ fn locks(dir: &std::path::Path) -> (Vec<JoinHandle<()>>, Vec<std::fs::File>) {
     }
     let (for_whole, for_part) = (open(), open());
     let threads = vec![
-        waits("flock", (0, 0), move || {
+        waits_at_least(libc::CLOCK_MONOTONIC, "flock", (0, 0), move || {
             // SAFETY: no pointers.
             unsafe { libc::flock(for_whole.as_raw_fd(), libc::LOCK_EX) }.into()
         }),
-        waits("F_OFD_SETLKW", (0, 0), move || {
+        waits_at_least(libc::CLOCK_MONOTONIC, "F_OFD_SETLKW", (0, 0), move || {
             // SAFETY: the lock outlives the call.
             unsafe { libc::fcntl(for_part.as_raw_fd(), libc::F_OFD_SETLKW, &raw const lock) }.into()
         }),

@@ -4,9 +4,11 @@
 use super::harness::{Case, Running, victim};
 use super::model::Model;
 use super::victims::can_track;
-use crate::common::wait::{await_state, comes_true};
+use crate::common::wait::{await_call, await_state, comes_true};
 use checkpoint::live::Tracker;
 use linux::userfaultfd;
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
 use std::fs::{self, File};
 use std::os::unix::fs::FileExt;
 use std::os::unix::process::CommandExt;
@@ -67,18 +69,14 @@ fn a_waiting_process_is_as_it_was() {
     if !can_track() {
         return;
     }
-    const SLEEP: Duration = Duration::from_secs(6);
-    /// A sleep that began anew would last longer by this time.
-    const LAST_LOOK: Duration = Duration::from_millis(2500);
-    let begun = Instant::now();
-    let seconds = SLEEP.as_secs().to_string();
-    let mut sleep = Running(Command::new("sleep").arg(seconds).spawn().expect("starts"));
-    await_state(sleep.pid(), 'S');
+    /// The time left of a sleep includes the slack of its timer (PR_SET_TIMERSLACK, prctl(2)).
+    const TIMER_SLACK: Duration = Duration::from_millis(1);
+    let (case, begun) = (Case::new(), Instant::now());
+    let sleep = case.start_victim("sleeper");
+    await_call(sleep.pid(), libc::SYS_clock_nanosleep);
+    let asleep = Instant::now();
     let before = visible(sleep.pid());
-    for n in 0.. {
-        if begun.elapsed() > LAST_LOOK {
-            break;
-        }
+    for n in 0..20 {
         let mut tracker = Tracker::start(sleep.pid()).expect("tracks");
         let mut model = Model::default();
         // On the way back into the call, the kernel writes down on which CPU the thread runs (rseq(2)).
@@ -99,9 +97,12 @@ fn a_waiting_process_is_as_it_was() {
         assert_none(sleep.pid());
         assert_eq!(visible(sleep.pid()), before);
     }
-    assert!(sleep.end().success());
-    let took = begun.elapsed();
-    assert!((SLEEP..SLEEP + LAST_LOOK).contains(&took), "its sleep took {took:?}");
+    // A sleep that had begun anew would have counted less than this.
+    let least = asleep.elapsed().saturating_sub(TIMER_SLACK);
+    kill(Pid::from_raw(sleep.pid()), Signal::SIGUSR1).expect("wakes it");
+    let output = case.finish(sleep);
+    let slept = Duration::from_nanos(output.lines().next().expect("a line").parse().expect("a time"));
+    assert!((least..=begun.elapsed()).contains(&slept), "it has slept for {slept:?}, not {least:?}");
 }
 
 /// Tracks a process until this one is killed; for [`a_killed_tracker_leaves_nothing`].
@@ -214,8 +215,8 @@ fn a_stopped_process_stays_stopped() {
         return;
     }
     let sleep = Running(Command::new("sleep").arg("60").spawn().expect("starts"));
-    let pid = nix::unistd::Pid::from_raw(sleep.pid());
-    nix::sys::signal::kill(pid, nix::sys::signal::Signal::SIGSTOP).expect("stops");
+    let pid = Pid::from_raw(sleep.pid());
+    kill(pid, Signal::SIGSTOP).expect("stops");
     await_state(sleep.pid(), 'T');
     let mut tracker = Tracker::start(sleep.pid()).expect("tracks");
     Model::default().round(&mut tracker).expect("a round");
