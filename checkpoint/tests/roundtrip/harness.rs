@@ -61,6 +61,15 @@ pub fn own_terminals() {
     mounted(Some("/dev/pts/ptmx"), "/dev/ptmx", None, MsFlags::MS_BIND, None);
 }
 
+/// Gives this thread, and the processes that it starts, a network of its own, with an address that can be taken away.
+pub fn own_network() {
+    unshare(CloneFlags::CLONE_NEWNET).expect("a network namespace of its own");
+    for arguments in ["link set lo up", "address add 10.77.0.1/32 dev lo"] {
+        let done = Command::new("ip").args(arguments.split(' ')).status().expect("runs");
+        assert!(done.success(), "ip {arguments}");
+    }
+}
+
 pub fn migckpt() -> Command {
     Command::new(env!("CARGO_BIN_EXE_migckpt"))
 }

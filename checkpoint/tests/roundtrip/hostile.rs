@@ -1,7 +1,7 @@
 //! Images that are well-formed and lie: each gives an error that says why, leaves no process, and leaves nothing bound.
 //! Lies outside of fields, and in fields that nobody has thought of, are left to the fuzzer (`fuzz/`).
 
-use super::harness::{Case, can_run, installed, migckpt, own_terminals};
+use super::harness::{Case, can_run, installed, migckpt, own_network, own_terminals};
 use super::sockets::SOCKETS;
 use crate::common::wait::exists;
 use crate::files::open_files::prepared;
@@ -33,6 +33,9 @@ check("rights", message(b)[0], b"with a file"); check("datagram", got(d), b"data
 check("accepted", tcp.accept()[1], waiting.getsockname()); check("udp", got(udp), b"to itself")
 os.kill(child, 9); os.waitpid(child, 0)
 "#;
+
+/// A port that the test itself has. The kernel chooses none so low.
+const OTHERS_PORT: u16 = 700;
 
 type Lie = Box<dyn Fn(&mut Vec<ProcessImage>)>;
 
@@ -82,8 +85,8 @@ fn twin(which: fn(&SocketImage) -> bool, change: impl Fn(&mut SocketImage) + 'st
     })
 }
 
-fn of_sockets(others_port: u16) -> Vec<(&'static str, Lie)> {
-    let port = others_port.to_be_bytes();
+fn of_sockets() -> Vec<(&'static str, Lie)> {
+    let port = OTHERS_PORT.to_be_bytes();
     vec![
         ("a peer that is not there", of_socket(is_pair, |s| s.peer = Peer::Socket(1))),
         (
@@ -297,9 +300,11 @@ fn of_processes() -> Vec<(&'static str, Lie)> {
 
 #[test]
 fn images_that_lie() {
-    if !can_run() || !installed("python3") {
+    if !can_run() || !installed("python3") || !installed("ip") {
         return;
     }
+    // Nobody else is given the program's ports while it is saved.
+    own_network();
     own_terminals();
     let case = Case::new();
     let mut running = prepared(&case, &format!("{SOCKETS}{PROGRAM}"));
@@ -310,13 +315,13 @@ fn images_that_lie() {
     let ports: Vec<u16> = ports.split(' ').map(|port| port.parse().expect("a port")).collect();
     // The program has left this name behind. Any name that is found later was made by a restore.
     fs::remove_file(case.path("name")).expect("it was bound");
-    let taken = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).expect("a port");
-    let others_port = taken.local_addr().expect("an address").port();
-    let _taken = (taken, UdpSocket::bind((Ipv4Addr::LOCALHOST, others_port)).expect("it is free"));
+    let others = (Ipv4Addr::LOCALHOST, OTHERS_PORT);
+    let _taken =
+        (TcpListener::bind(others).expect("it is free"), UdpSocket::bind(others).expect("it is free"));
     let hidden = format!("@lies-{}", case.dir.path().display());
     let lying = case.path("lie");
     fs::create_dir(&lying).expect("made");
-    for (what, lie) in of_sockets(others_port).into_iter().chain(of_processes()) {
+    for (what, lie) in of_sockets().into_iter().chain(of_processes()) {
         case.rewrite("img", "lie", |images| lie(images));
         let restored = migckpt().args(["restore", "--dry-run"]).arg(&lying).output();
         let restored = restored.expect("runs");
@@ -325,7 +330,7 @@ fn images_that_lie() {
         assert!(said.contains("why:") && !said.contains("panicked"), "{what}: {said}");
         assert!(!exists(pid), "{what}: a process is left: {said}");
         assert!(!case.path("name").exists(), "{what}: a name is left: {said}");
-        let names = fs::read_to_string("/proc/net/unix").expect("the list");
+        let names = fs::read_to_string("/proc/thread-self/net/unix").expect("the list");
         assert!(!names.contains(&hidden), "{what}: a name is left: {said}");
         let free = (
             TcpListener::bind((Ipv4Addr::LOCALHOST, ports[0])),

@@ -2,8 +2,7 @@
 
 use super::SOCKETS;
 use crate::files::open_files::{prepared, survives, survives_as_tree};
-use crate::harness::{Case, can_run, installed};
-use nix::sched::{CloneFlags, unshare};
+use crate::harness::{Case, can_run, installed, own_network};
 use std::process::Command;
 
 /// Python code at the beginning of every program in this file.
@@ -25,6 +24,10 @@ def outq(s):
     return struct.unpack("i", fcntl.ioctl(s, 0x5411, b"\0" * 4))[0]
 def tcp(s):
     return s.getsockopt(IPPROTO_TCP, 11, 8)[0]
+def until(what, holds):
+    deadline = time.time() + 100
+    while not holds() and time.time() < deadline: time.sleep(0.002)
+    check(what, bool(holds()), True)
 def look_at(s):
     return (s.getsockname(), peer(s), events(s), s.getsockopt(SOL_SOCKET, socket.SO_ACCEPTCONN), s.getblocking(),
             # Whether the end of what it has sent is acknowledged (FIN_WAIT1, FIN_WAIT2) is nothing to see.
@@ -149,10 +152,10 @@ for n, at in [("a", "127.0.0.1"), ("b", "127.0.0.5"), ("c", "::1"), ("same", "12
 check("inherited", (s.getsockopt(IPPROTO_TCP, socket.TCP_NODELAY), s.getsockopt(IPPROTO_TCP, socket.TCP_KEEPIDLE), s.getsockopt(IPPROTO_TCP, socket.TCP_MAXSEG)), (1, 33, 888))
 k = socket.socket(); k.connect(("127.0.0.1", d.getsockname()[1])); l, name = d.accept(); check("mapped", name[0], "::ffff:127.0.0.1")
 check("epoll", ep.poll(0), [])
-k = socket.socket(); k.connect(a.getsockname()); check("epoll", ep.poll(1), [(a.fileno(), select.EPOLLIN)])
+k = socket.socket(); k.connect(a.getsockname()); check("epoll", ep.poll(100), [(a.fileno(), select.EPOLLIN)])
 bound.listen(); k = socket.socket(); k.connect(bound.getsockname()); bound.accept()
 k = socket.socket(); k.connect(g.getsockname()); check("deferred", events(g), []); k.send(b"data"); l, _ = g.accept(); check("data", got(l), b"data")
-k = socket.socket(); k.connect(e.getsockname()); both = select.select([e, f], [], [], 1)[0]; check("one of two", len(both), 1)
+k = socket.socket(); k.connect(e.getsockname()); both = select.select([e, f], [], [], 100)[0]; check("one of two", len(both), 1)
 fresh.connect(a.getsockname())
 "#;
 
@@ -226,7 +229,7 @@ c, d = pair(); c.send(b"last words"); c.shutdown(socket.SHUT_WR); d.send(b"answe
 e, f = pair(); f.send(b"more"); e.shutdown(socket.SHUT_WR); stuck_e, stuck_f = pair(); stuck = stuffed(stuck_e, stuck_f, 6000); stuck_e.shutdown(socket.SHUT_WR)
 g, h = pair(); h.send(b"left"); h.close()
 i, j = pair(); i.send(b"left too"); i.close()
-k, m = pair(); m.send(b"bye"); k.shutdown(socket.SHUT_WR); time.sleep(0.05); m.close()
+k, m = pair(); m.send(b"bye"); k.shutdown(socket.SHUT_WR); until("shut", lambda: tcp(m) == 8); m.close()
 n, o = pair(); n.shutdown(socket.SHUT_RD)
 p, q = pair(w); p.send(b"mapped"); r, s = pair(six, AF_INET6, "::1"); r.send(b"six"); t, u = pair(w, AF_INET6, "::ffff:127.0.0.1"); u.send(b"both mapped")
 v, x = pair(l, AF_INET, "127.0.0.1", lambda c: c.bind(("127.0.0.7", 0))); v.send(b"from 7")
@@ -251,7 +254,7 @@ check("tight", (patterned(tight2, tight), patterned(tight1, tight_back)), (tight
 check("half closed", (got(d), got(d), got(c), put(d, b"z"), c.recv(9), put(c, b"z")), (b"last words", b"", b"answer", 1, b"z", "EPIPE"))
 check("half closed", (got(e), got(f)), (b"more", b"")); f.send(b"late"); check("late", e.recv(9), b"late"); f.close(); check("closed", e.recv(9), b"")
 check("stuck", (patterned(stuck_f, stuck), stuck_f.recv(9)), (stuck, b""))
-check("closed", (got(g), got(g), put(g, b"z")), (b"left", b"", 1)); time.sleep(0.02); check("then", put(g, b"z"), "EPIPE")
+check("closed", (got(g), got(g), put(g, b"z")), (b"left", b"", 1)); until("reset", lambda: tcp(g) == 7); check("then", put(g, b"z"), "EPIPE")
 check("closed too", (got(j), got(j), put(j, b"z")), (b"left too", b"", 1))
 check("ended", (got(k), got(k), put(k, b"z")), (b"bye", b"", "EPIPE"))
 check("deaf", got(n), b""); o.send(b"heard"); check("deaf", (got(n), put(n, b"z"), o.recv(9)), (b"heard", 1, b"z"))
@@ -259,7 +262,7 @@ check("families", (got(q), got(s), got(t), got(x)), (b"mapped", b"six", b"both m
 check("no listener", (got(y), got(z2), got(z4), got(z4)), (b"no listener", b"nor here", b"end", b""))
 cork.setsockopt(IPPROTO_TCP, socket.TCP_CORK, 0); check("corked", uncork.recv(9), b"corked")
 for left, right in [(p, q), (r, s), (t, u), (v, x), (y, z), (y2, z2), (same1, same2)]:
-    left.settimeout(9); right.settimeout(9)
+    left.settimeout(100); right.settimeout(100)
     left.send(b"1"); right.send(b"2"); check("goes on", (left.recv(9), right.recv(9)), (b"2", b"1"))
 for one, at, family in [(l, "127.0.0.1", AF_INET), (w, "::1", AF_INET6), (six, "::1", AF_INET6)]:
     new, met = pair(one, family, at); new.send(b"new"); check("a new one", met.recv(9), b"new")
@@ -279,10 +282,10 @@ fn connections_of_a_tree() {
 const SERVER_AND_CLIENTS: &str = r#"
 l = socket.socket(); l.bind(("0.0.0.0", 0)); l.listen(10)
 port = l.getsockname()[1]
-box = socket.socket(AF_INET, SOCK_DGRAM); box.bind(("127.0.0.1", port)); box.setblocking(False)
+box = socket.socket(AF_INET, SOCK_DGRAM); box.bind(("127.0.0.1", 0)); box.setblocking(False); box_name = box.getsockname()
 def talks(k):
     l.close(); box.close()
-    s = socket.socket(); s.connect(("127.0.0.1", port)); u = socket.socket(AF_INET, SOCK_DGRAM); u.connect(("127.0.0.1", port))
+    s = socket.socket(); s.connect(("127.0.0.1", port)); u = socket.socket(AF_INET, SOCK_DGRAM); u.connect(box_name)
     total = 0
     for n in range(400):
         s.sendall(struct.pack("ii", k, n)); u.send(struct.pack("ii", k, n))
@@ -350,12 +353,12 @@ for n, s in all.items():
 met = [l.accept() for _ in range(5)]
 check("in their order", [name for _, name in met], [s.getsockname() for s in (c1, c2, c3, a, b)])
 for (s, _), c in zip(met, (c1, c2, c3, a, b)):
-    s.settimeout(9); s.send(b"hello"); c.settimeout(9); check("a word", c.recv(9), b"hello")
+    s.settimeout(100); s.send(b"hello"); c.settimeout(100); check("a word", c.recv(9), b"hello")
     if c is not c3: c.send(b"you"); check("an answer", s.recv(9), b"you")
     else: check("the end", s.recv(9), b"")
 check("from where", [w.accept()[1] for _ in range(2)], [w1.getsockname(), w2.getsockname()])
 check("deferred", (events(d), tcp(d1)), ([], 1)); d1.send(b"now"); check("deferred", d.accept()[0].recv(9), b"now")
-y.send(b"12"); check("too little", events(z)[0] & 1, 1); z.send(b"12"); time.sleep(0.02); check("low water", events(y)[0] & 1, 0); z.send(b"3"); time.sleep(0.5); check("low water", events(y)[0] & 1, 1)
+y.send(b"12"); until("too little", lambda: events(z)[0] & 1); z.send(b"12"); time.sleep(0.02); check("low water", events(y)[0] & 1, 0); z.send(b"3"); until("low water", lambda: events(y)[0] & 1)
 linger.close(); check("reset", got(linger2), "ECONNRESET")
 "#;
 
@@ -376,15 +379,10 @@ if child == 0:
         c.connect(l.getsockname()); os._exit(7)
     except OSError as error:
         os._exit(error.errno)
-def until(state):
-    for _ in range(2000):
-        if tcp(c) == state: return
-        time.sleep(0.01)
-    print("not in state", state)
-until(2); os.kill(child, signal.SIGSTOP); os.waitpid(child, os.WUNTRACED); l.accept(); until(1)
+until("connecting", lambda: tcp(c) == 2); os.kill(child, signal.SIGSTOP); os.waitpid(child, os.WUNTRACED); l.accept(); until("connected", lambda: tcp(c) == 1)
 pause()
 os.kill(child, signal.SIGCONT); check("connect", os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]), 7)
-s, _ = l.accept(); c.send(b"a word"); s.settimeout(9); check("a word", s.recv(9), b"a word")
+s, _ = l.accept(); c.send(b"a word"); s.settimeout(100); check("a word", s.recv(9), b"a word")
 "#;
 
 #[test]
@@ -426,26 +424,17 @@ k = socket.socket(); k.connect(a.getsockname()); k.setsockopt(SOL_SOCKET, socket
 all = [a, b, c, d, e, f, g]
 def told(): return [(s.getsockname(), [s.getsockopt(SOL_SOCKET, o, 16) for o in (REUSEADDR, REUSEPORT, socket.SO_RCVBUF, socket.SO_SNDBUF, 72, socket.SO_BINDTODEVICE)]) for s in all]
 def who_gets():
-    s = socket.socket(AF_INET, SOCK_DGRAM); s.sendto(b"x", e.getsockname()); time.sleep(0.02)
+    s = socket.socket(AF_INET, SOCK_DGRAM); s.sendto(b"x", e.getsockname()); select.select([c, d, e], [], [], 100)
     return [got(one) for one in (c, d, e)]
 before = told(), who_gets()
 pause()
 check("options", told(), before[0]); check("the last one to be bound", who_gets(), before[1])
-ready = select.select([a, b], [], [], 5)[0]; check("one of two", len(ready), 1); s, _ = ready[0].accept(); k.send(b"x"); check("a word", s.recv(9), b"x")
+ready = select.select([a, b], [], [], 100)[0]; check("one of two", len(ready), 1); s, _ = ready[0].accept(); k.send(b"x"); check("a word", s.recv(9), b"x")
 "#;
 
 #[test]
 fn options_taken_back() {
     survives(&program(TAKEN_BACK));
-}
-
-/// Gives this thread, and the processes that it starts, a network of its own, with an address that can be taken away.
-fn own_network() {
-    unshare(CloneFlags::CLONE_NEWNET).expect("a network namespace of its own");
-    for arguments in ["link set lo up", "address add 10.77.0.1/32 dev lo"] {
-        let done = Command::new("ip").args(arguments.split(' ')).status().expect("runs");
-        assert!(done.success(), "ip {arguments}");
-    }
 }
 
 /// A server on an address that its machine can lose and get back.
@@ -466,7 +455,7 @@ before = l.getsockname(), u.getsockname(), l.getsockopt(IPPROTO_IP, 15)
 pause()
 check('names', (l.getsockname(), u.getsockname(), l.getsockopt(IPPROTO_IP, 15)), before)
 ip('add'); k = socket.socket(); k.connect(l.getsockname()); l.accept()
-w = socket.socket(AF_INET, SOCK_DGRAM); w.sendto(b'x', u.getsockname()); u.settimeout(9); check('it hears', u.recv(9), b'x')";
+w = socket.socket(AF_INET, SOCK_DGRAM); w.sendto(b'x', u.getsockname()); u.settimeout(100); check('it hears', u.recv(9), b'x')";
     survives(&program(&format!("{ADDRESS}{lost}")));
 }
 
