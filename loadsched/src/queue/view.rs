@@ -108,8 +108,6 @@ pub struct Running<'a> {
     pub can_park: bool,
     /// The memory that a move or parking would copy, bytes.
     pub used_bytes: u64,
-    /// See [`Waiting`].
-    pub priority: i32,
     /// See [`Waiting`]. It is never parked.
     pub is_urgent: bool,
     /// See [`Waiting`].

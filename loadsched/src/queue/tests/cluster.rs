@@ -102,7 +102,6 @@ impl Cluster {
             movable_to: if task.can_move { &task.allowed } else { &[] },
             can_park: task.can_park,
             used_bytes: task.used_bytes,
-            priority: task.priority,
             is_urgent: task.is_urgent,
             limits: &task.limits,
         });

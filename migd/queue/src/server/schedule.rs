@@ -132,7 +132,6 @@ impl Server {
                 movable_to: if run.can_move && is_free { &job.allowed.1 } else { &[] },
                 can_park: run.can_park && is_free,
                 used_bytes: run.used_bytes,
-                priority: priority(job),
                 is_urgent: job.record.spec.urgent,
                 limits,
             }

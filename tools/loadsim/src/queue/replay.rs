@@ -106,7 +106,6 @@ impl Cluster<'_> {
             movable_to: if self.settings.is_some() { &self.everywhere } else { &[] },
             can_park: false,
             used_bytes: task.job.used_bytes,
-            priority: 0,
             is_urgent: false,
             limits: &[],
         });
