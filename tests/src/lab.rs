@@ -98,6 +98,19 @@ impl Ran {
         assert_eq!(self.status, 0, "it failed: {}{}", self.stdout, self.stderr);
         self.stdout
     }
+
+    /// Checks that the command's standard error has these words.
+    #[track_caller]
+    pub fn complains(&self, words: &str) {
+        assert!(self.stderr.contains(words), "{words:?} is not in: {self:?}");
+    }
+
+    /// Checks that the command has ended with this status, and [complains](Ran::complains) in these words.
+    #[track_caller]
+    pub fn fails(&self, status: i32, words: &str) {
+        assert_eq!(self.status, status, "{self:?}");
+        self.complains(words);
+    }
 }
 
 /// A lab's name that no other test uses.
@@ -220,6 +233,24 @@ impl Lab {
         running
     }
 
+    /// Changes a setting of node 1's policy, given as `KEY=VALUE`.
+    #[track_caller]
+    pub fn set(&self, setting: &str) {
+        self.sh("node1", &format!("mosctl policy set {setting}")).ok();
+    }
+
+    /// Kills the shepherds of a node's guests. There must be one.
+    #[track_caller]
+    pub fn kill_host_shepherds(&self, node: &str) {
+        self.sh(node, "pkill -9 -f '[s]hepherd host'").ok();
+    }
+
+    /// Kills the shepherd that a process of node 1 has at home.
+    #[track_caller]
+    pub fn kill_home_shepherd(&self, pid: i64) {
+        self.sh("node1", &format!("pkill -9 -f '[s]hepherd home.*--pid {pid} '")).ok();
+    }
+
     /// The log of a node's daemon and shepherds.
     pub fn log(&self, node: &str) -> String {
         self.verb("logs", &[node]).stdout
@@ -263,6 +294,17 @@ impl Lab {
     #[track_caller]
     pub fn put(&self, name: &str, contents: impl AsRef<[u8]>) {
         fs::write(self.srv("node1", name), contents).expect("written");
+    }
+
+    /// The text of a file in node 1's `/srv`.
+    #[track_caller]
+    pub fn read(&self, name: &str) -> String {
+        fs::read_to_string(self.srv("node1", name)).expect(name)
+    }
+
+    /// The length of a file in node 1's `/srv`, or 0 if it is not there.
+    pub fn length(&self, name: &str) -> u64 {
+        fs::metadata(self.srv("node1", name)).map_or(0, |file| file.len())
     }
 
     /// Waits until a file is in node 1's `/srv`.
@@ -354,6 +396,14 @@ impl Lab {
         self.sh("node1", &format!("migrate {how} job:{job} {to}")).ok()
     }
 
+    /// [`Lab::migrate`] to each of these places in turn.
+    #[track_caller]
+    pub fn migrate_along<'a>(&self, job: &str, places: impl IntoIterator<Item = &'a str>) {
+        for to in places {
+            self.migrate(job, to);
+        }
+    }
+
     /// Moves a job by hand, and returns the report.
     #[track_caller]
     pub fn migrate_report(&self, job: &str, to: &str) -> Value {
@@ -399,19 +449,11 @@ impl Drop for Lab {
         if std::thread::panicking() {
             for node in ["node1", "node2", "node3"] {
                 let log = self.log(node);
-                let lines: Vec<&str> = log.lines().rev().take(30).collect();
-                let tail: Vec<&str> = lines.into_iter().rev().collect();
+                let lines: Vec<&str> = log.lines().collect();
+                let tail = &lines[lines.len().saturating_sub(30)..];
                 eprintln!("--- the end of {node}'s log:\n{}", tail.join("\n"));
-                let list = [
-                    "timeout",
-                    "10",
-                    "ps",
-                    "-eo",
-                    "pid,ppid,pgid,tpgid,stat,pending,wchan:20,args",
-                    "--cols=200",
-                ];
-                let listed = self.verb("exec", &[&[node, "--"][..], &list].concat());
-                eprintln!("--- {node}'s processes:\n{}", listed.stdout);
+                let list = "exec timeout 10 ps -eo pid,ppid,pgid,tpgid,stat,pending,wchan:20,args --cols=200";
+                eprintln!("--- {node}'s processes:\n{}", self.sh(node, list).stdout);
             }
         }
         let down = self.verb("down", &[]);

@@ -32,7 +32,7 @@ pub struct Terminal {
 impl Terminal {
     /// Runs a command as the leader of a new session on a new terminal.
     pub fn run(command: &Command) -> Terminal {
-        let (master, slave) = pair().expect("a pseudo-terminal");
+        let (keys, slave) = pair().expect("a pseudo-terminal");
         let side = || Stdio::from(slave.try_clone().expect("a descriptor"));
         // setsid(1) makes the terminal the controlling one. Without it, that needs code between fork and exec.
         let mut session = Command::new("setsid");
@@ -40,7 +40,6 @@ impl Terminal {
         session.env("TERM", "dumb").env_remove("CARGO");
         let child = session.stdin(side()).stdout(side()).stderr(side()).spawn().expect("setsid runs");
         drop(slave);
-        let keys = master;
         let mut output = keys.try_clone().expect("a descriptor");
         let screen = Arc::new(Mutex::new(String::new()));
         let shared = Arc::clone(&screen);

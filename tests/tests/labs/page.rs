@@ -39,6 +39,11 @@ fn start(lab: &Lab, user: &str, home: &str, job: &str, command: &str) -> String 
     format!(".chip[data-key='{home}/{}']", lab.await_job(home, job))
 }
 
+fn log_in(lab: &Lab, browser: &mut Browser) {
+    browser.open(lab.sh("node1", "mosctl web").ok().trim());
+    browser.until_text("#user", "root");
+}
+
 fn card(node: &str) -> String {
     format!(".node[data-node='{node}']")
 }
@@ -100,8 +105,7 @@ fn a_user_moves_processes_with_mouse_and_keyboard() {
     arrives(&mut browser, &chip, "node2");
     assert_eq!(nameless_controls(&mut browser), Vec::<Value>::new());
 
-    browser.open(lab.sh("node1", "mosctl web").ok().trim());
-    browser.until_text("#user", "root");
+    log_in(&lab, &mut browser);
     browser.click(&format!("{} button:not([hidden])", card("node3")), 1);
     browser.click("#question[open] #yes", 1);
     browser.until_text(&card("node3"), "drained");

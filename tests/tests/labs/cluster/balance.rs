@@ -1,7 +1,7 @@
 //! Tests a cluster that balances itself: unequal nodes, and unequal jobs that all start on one node.
 
 use serde_json::Value;
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::process::Command;
 use std::time::{Duration, Instant};
 use std::{fs, thread};
@@ -98,7 +98,7 @@ fn twelve_jobs_on_three_unequal_nodes() {
     let lengths = LENGTHS.map(|seconds| seconds * slower);
 
     for rounds in rounds {
-        let said = fs::read_to_string(lab.srv("node1", &format!("out.{rounds}"))).expect("an output");
+        let said = lab.read(&format!("out.{rounds}"));
         assert_eq!(said, format!("{}\n", result_of(rounds)), "the job of {rounds} rounds");
     }
     let moves = lab.moves().iter().filter(|one| one["phase"] == "done").count();
@@ -207,14 +207,8 @@ fn programs_that_run_for_long_get_nodes_of_their_own() {
             process["job"] == "beside"
                 && process["command"].as_str().is_some_and(|words| words.starts_with("perl"))
         };
-        let mut nodes: Vec<String> = lab
-            .processes("node1")
-            .iter()
-            .filter(|process| is_program(process))
-            .map(|process| process["node"].to_string())
-            .collect();
-        nodes.sort_unstable();
-        nodes.dedup();
+        let all = lab.processes("node1").into_iter().filter(is_program);
+        let nodes: HashSet<String> = all.map(|process| process["node"].to_string()).collect();
         nodes.len() == 2 && nodes.iter().all(|node| !node.contains("node1"))
     });
 }
@@ -226,7 +220,7 @@ const SCRIPT: &str = "until [ -e /srv/files ]; do perl -e '$x += $_ for 1..1_500
 fn a_script_leaves_a_rival_and_comes_home_while_it_works_on_files() {
     let lab = lab!(2, "--cpus-per-node", "0.3");
     let files = "perl -e 'mkdir q(/srv/d) and rmdir q(/srv/d) while -e q(/srv/files)'";
-    fs::write(lab.srv("node1", "script"), format!("while :; do {SCRIPT}; {files}; done")).expect("written");
+    lab.put("script", format!("while :; do {SCRIPT}; {files}; done"));
     let _script = lab.start("node1", "exec mosrun -J script sh /srv/script");
     // The rival is no job, and has run for a shorter time.
     thread::sleep(Duration::from_secs(4));
@@ -256,7 +250,7 @@ fn who_fills_its_node_leaves_before_it_is_full() {
     let lab = lab!(2, "--mem-per-node", "300M,2G");
     lab.put("grows.pl", GROWS);
     // A process that runs out of memory is lost, so it must leave even with the balancer off.
-    lab.sh("node1", "mosctl policy set balance=off").ok();
+    lab.set("balance=off");
     let running = lab.start("node1", "mosrun -J grows perl /srv/grows.pl");
     lab.await_place("grows", "node2");
     let decided = lab.sh("node1", "mosctl history --decisions").ok();
@@ -272,7 +266,7 @@ fn who_fills_its_node_leaves_before_it_is_full() {
 #[test]
 fn a_process_is_not_its_own_rival_for_the_best_node() {
     let lab = lab!(2, "--cpus-per-node", "0.4,0.22");
-    lab.sh("node1", "mosctl policy set balance=off").ok();
+    lab.set("balance=off");
     let _job = lab.start_job("loop", "exec mosrun -J loop perl -e '1 while 1'");
     lab.sh("node1", "sleep 4; migrate job:loop best").ok();
     assert_eq!(lab.place("loop"), "node1");

@@ -1,8 +1,7 @@
 //! Tests that the daemon knows all processes of jobs, and keeps its switches, even after scripts have ended or the
 //! daemon was restarted.
 
-use serde_json::Value;
-use systest::lab::wait_for;
+use systest::lab::wait_until;
 
 #[test]
 fn a_program_in_the_background_is_the_jobs_and_a_drained_node_stays_drained() {
@@ -21,9 +20,9 @@ fn a_program_in_the_background_is_the_jobs_and_a_drained_node_stays_drained() {
     lab.sh("node1", "mosctl drain node2").ok();
     lab.sh("node2", "mosctl lstay").ok();
     lab.verb("restart", &["--daemon", "node2"]).ok();
-    wait_for("node1 to hear of it again", || {
-        let nodes: Value = serde_json::from_str(&lab.sh("node1", "mosctl nodes --json").ok()).ok()?;
-        (nodes[1]["state"] == "up" && nodes[1]["draining"] == true && nodes[1]["lstay"] == true).then_some(())
+    wait_until("node1 to hear of it again", || {
+        let nodes = lab.json("node1", "mosctl nodes --json");
+        nodes[1]["state"] == "up" && nodes[1]["draining"] == true && nodes[1]["lstay"] == true
     });
     assert_eq!(lab.sh("node1", "migrate job:solver node2").status, 3);
 

@@ -189,7 +189,7 @@ fn a_gibibyte_goes_out_and_comes_back() {
     assert!(lab.migrate_bytes("big", "node2") > 1 << 30);
     assert!(resident() > 1024 * 1024, "who comes back soon is not to bring all");
     assert!(lab.migrate_bytes("big", "home") < 512 << 20);
-    lab.sh("node1", "mosctl policy set keep_memory_ms=1000").ok();
+    lab.set("keep_memory_ms=1000");
     lab.migrate("big", "node2");
     wait_until("home's memory to be given back", || resident() < 64 * 1024);
     let shown = lab.sh("node1", &format!("ps -o pid=,args= -p {pid}")).ok();

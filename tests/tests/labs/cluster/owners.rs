@@ -1,9 +1,8 @@
 //! Tests the decisions of a node's owner: which guests may come, how many, at which priority they run, and when they
 //! have to leave.
 
-use serde_json::Value;
 use std::collections::BTreeSet;
-use systest::lab::{Lab, wait_for};
+use systest::lab::{Lab, wait_for, wait_until};
 
 /// A job that waits for a sign, and prints its nice value before and after.
 const JOB: &str = "print getpriority(0, 0); select undef, undef, undef, 0.05 until -e \"/srv/go\"; \
@@ -18,7 +17,7 @@ fn start(lab: &Lab, job: &str, options: &str) -> systest::lab::Running {
 #[test]
 fn a_node_is_emptied_and_filled_again() {
     let lab = lab!(3);
-    let running: Vec<_> = ["a", "b", "c"].map(|job| start(&lab, job, "")).into();
+    let running = ["a", "b", "c"].map(|job| start(&lab, job, ""));
     for job in ["a", "b", "c"] {
         lab.migrate(job, "node2");
     }
@@ -26,14 +25,10 @@ fn a_node_is_emptied_and_filled_again() {
     for job in ["a", "b", "c"] {
         assert_ne!(lab.place(job), "node2", "{job}");
     }
-    let refused = lab.sh("node1", "migrate job:a node2");
-    assert_eq!(refused.status, 3, "{}", refused.stderr);
-    assert!(refused.stderr.contains("undrain"), "{}", refused.stderr);
+    lab.sh("node1", "migrate job:a node2").fails(3, "undrain");
     let await_news = |node, is_draining: bool| {
-        wait_for("the news of node2", || {
-            let nodes: Value = serde_json::from_str(&lab.sh(node, "mosctl nodes --json").ok()).ok()?;
-            ((nodes[1]["draining"] == true) == is_draining).then_some(())
-        })
+        let is_told = || (lab.json(node, "mosctl nodes --json")[1]["draining"] == true) == is_draining;
+        wait_until("the news of node2", is_told)
     };
     await_news("node3", true);
     lab.sh("node2", "mosctl undrain here").ok();
@@ -59,9 +54,7 @@ fn guests_are_few_and_run_behind_the_others() {
     let first = start(&lab, "first", "-j fast");
     let second = start(&lab, "second", "");
     lab.migrate("first", "node2");
-    let refused = lab.sh("node1", "migrate job:second node2");
-    assert_eq!(refused.status, 3, "{}", refused.stderr);
-    assert!(refused.stderr.contains("1 guests at most"), "{}", refused.stderr);
+    lab.sh("node1", "migrate job:second node2").fails(3, "1 guests at most");
     let behind = lab.sh("node2", "cat /proc/[0-9]*/cgroup 2>/dev/null | grep -c migd-guests").stdout;
     // Without the `cpu` controller, there is no group for guests.
     if lab.sh("node2", "grep -q cpu /proc/self/cgroup").status == 0 {
@@ -70,8 +63,7 @@ fn guests_are_few_and_run_behind_the_others() {
     // The class of the job allows node2 only.
     let pid = lab.await_job("node1", "first");
     wait_for("the scores", || {
-        let why: Value =
-            serde_json::from_str(&lab.sh("node1", &format!("mosctl why --json {pid}")).ok()).ok()?;
+        let why = lab.json("node1", &format!("mosctl why --json {pid}"));
         let names = why["candidates"].as_array()?.iter().filter_map(|one| one["node"].as_str());
         let names: BTreeSet<&str> = names.collect();
         (names.contains("node2") && !names.contains("node3")).then_some(())

@@ -10,12 +10,9 @@ const WORKER: &str = "until (-e '/srv/enough' or (times)[0] > 0.9) { $x += $_ fo
 /// The nodes of the processes whose commands begin so, in the order of their names.
 fn nodes_of(lab: &Lab, command: &str) -> Vec<String> {
     let is_meant = |one: &&Value| one["command"].as_str().is_some_and(|text| text.starts_with(command));
-    let mut nodes: Vec<String> = lab
-        .processes("node1")
-        .iter()
-        .filter(is_meant)
-        .filter_map(|one| Some(one["node"].as_str()?.into()))
-        .collect();
+    let all = lab.processes("node1");
+    let mut nodes: Vec<String> =
+        all.iter().filter(is_meant).filter_map(|one| Some(one["node"].as_str()?.into())).collect();
     nodes.sort();
     nodes
 }
@@ -52,12 +49,11 @@ fn a_family_that_fits_on_no_node_is_parted() {
     await_nodes(&lab, "perl", &ALL);
     // The copies that home retains count as free, and each guest counts once.
     wait_until("room on each node", || {
-        let nodes: Vec<Value> =
-            serde_json::from_str(&lab.sh("node1", "mosctl nodes --json").ok()).expect("a list");
+        let nodes = lab.json("node1", "mosctl nodes --json");
         let has_room = |node: &Value| {
             node["mem_available_bytes"].as_u64().is_some_and(|bytes| (20..170).contains(&(bytes >> 20)))
         };
-        nodes.iter().all(has_room)
+        nodes.as_array().expect("a list").iter().all(has_room)
     });
     lab.sh("node1", "touch /srv/enough").ok();
     assert_eq!(job.end().ok(), "136314880\n".repeat(3));
@@ -83,7 +79,7 @@ fn two_homes_do_not_promise_the_same_memory() {
 #[test]
 fn all_jobs_of_a_burst_get_a_node_of_their_list() {
     let lab = lab!(3, "--cpus-per-node", "1,0.1,0.1", "--round-trip", "10ms");
-    lab.sh("node1", "mosctl policy set balance=off").ok();
+    lab.set("balance=off");
     let _jobs = lab.start(
         "node1",
         "sleep 2; for n in $(seq 8); do mosrun -j node2,node3 perl -e '1 while 1' & done; wait",
@@ -115,8 +111,7 @@ fn a_pin_of_a_job_holds_for_its_next_programs_and_a_refused_one_for_none() {
     let lab = lab!(2);
     lab.sh("node2", "mosctl block").ok();
     wait_until("the news", || lab.sh("node1", "mosctl nodes").ok().contains("block"));
-    let refused = lab.sh("node1", "mosrun -r 2 true");
-    assert!(refused.status == 125 && refused.stderr.contains("node2 takes no guests"), "{refused:?}");
+    lab.sh("node1", "mosrun -r 2 true").fails(125, "node2 takes no guests");
     let _job = lab.start("node1", "mosrun -J steps sh -c 'sleep 901; sleep 902; sleep 903; true'");
     let pins_with = |program: &str| {
         await_nodes(&lab, program, &["node1"]);

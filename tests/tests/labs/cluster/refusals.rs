@@ -34,8 +34,7 @@ fn a_connection_that_lingers_is_refused_by_name_and_nothing_stops() {
     assert!(said.contains("fd ") && said.contains("TCP"), "{said}");
     assert_eq!(watching.end().ok(), "TracerPid:\t0\n", "nobody traced it");
     lab.put("stop", b"");
-    let ran = job.end();
-    assert_eq!(ran.status, 0);
+    job.end().ok();
     server.end().ok();
 }
 

@@ -1,8 +1,8 @@
 //! Tests `mosrun --spread`: the programs of a build run on all nodes, and their parents stay at home.
 
+use serde_json::Value;
 use std::collections::BTreeSet;
-use std::fs;
-use systest::lab::{Lab, Running, wait_for, wait_until};
+use systest::lab::{Lab, Running, wait_until};
 
 /// Each target computes for a moment, in a child of its shell.
 const MAKEFILE: &str = "all: $(addprefix out,1 2 3 4 5 6 7 8 9 10 11 12)\nout%:\n\
@@ -11,12 +11,12 @@ const MAKEFILE: &str = "all: $(addprefix out,1 2 3 4 5 6 7 8 9 10 11 12)\nout%:\
 #[test]
 fn a_build_runs_on_all_nodes() {
     let lab = lab!(3, "--cpus-per-node", "0.5");
-    lab.sh("node1", "mosctl policy set balance=off").ok();
+    lab.set("balance=off");
     lab.put("Makefile", MAKEFILE);
     lab.sh("node1", "cd /srv && mosrun --spread -J build make -j6").ok();
     for target in 1..=12 {
         let result = (1..=4_000_000).fold(target, |x, step| (x * 31 + step) % 65521);
-        let made = fs::read_to_string(lab.srv("node1", &format!("out{target}"))).expect("made");
+        let made = lab.read(&format!("out{target}"));
         assert_eq!(made, format!("{target} {result}\n0\n"));
     }
     let history = lab.moves();
@@ -31,19 +31,16 @@ fn a_build_runs_on_all_nodes() {
 
 #[test]
 fn a_batch_runs_on_all_nodes() {
-    require_labs!();
     run_batch(1.5, "perl run.pl");
 }
 
 #[test]
 fn a_batch_of_short_programs_behind_shells_runs_on_all_nodes() {
-    require_labs!();
     run_batch(0.4, "sh -c 'perl run.pl $0; exit'");
 }
 
 #[test]
 fn a_batch_of_scripts_with_tiny_programs_runs_on_all_nodes() {
-    require_labs!();
     run_batch(0.0, "sh -c 'for n in $(seq 20); do [ -e enough ] || perl run.pl >/dev/null; done; echo $0'");
 }
 
@@ -52,8 +49,7 @@ fn a_batch_of_scripts_with_tiny_programs_runs_on_all_nodes() {
 fn programs_of_a_script_that_needs_its_busy_home_are_placed_one_after_the_other() {
     let lab = lab!(2, "--cpus-per-node", "0.5");
     let work = "perl -e 'until ((times)[0] > 0.6) { $x += $_ for 1..1_000_000 }'";
-    fs::write(lab.srv("node1", "job"), format!("until [ -e enough ]; do {work} && ps -p $$ -o comm=; done"))
-        .expect("written");
+    lab.put("job", format!("until [ -e enough ]; do {work} && ps -p $$ -o comm=; done"));
     let busy = lab.start("node1", "until [ -e /srv/enough ]; do :; done");
     let job = lab.start("node1", "cd /srv && mosrun sh job | uniq");
     await_placement(&lab, "node2");
@@ -63,17 +59,14 @@ fn programs_of_a_script_that_needs_its_busy_home_are_placed_one_after_the_other(
 }
 
 fn await_placement(lab: &Lab, node: &str) {
-    wait_for(&format!("a run that is placed on {node}"), || {
-        lab.moves()
-            .into_iter()
-            .find(|one| one["cause"] == "placement" && one["phase"] == "done" && one["to"] == node)
-    });
+    let is_it = |one: &Value| one["cause"] == "placement" && one["phase"] == "done" && one["to"] == node;
+    wait_until(&format!("a run that is placed on {node}"), || lab.moves().iter().any(is_it));
 }
 
 /// Runs a command for each of 200 numbers, without `--spread`. `run.pl` computes for so many `seconds`, until some runs have been placed
 /// on both other nodes.
 fn run_batch(seconds: f64, command: &str) {
-    let lab = Lab::up_with(3, &["--cpus-per-node", "0.5"]);
+    let lab = lab!(3, "--cpus-per-node", "0.5");
     let run = format!(
         "until (-e 'enough' or (times)[0] > {seconds}) {{ $x += $_ for 1..1_000_000 }} print qq(@ARGV\\n)"
     );
@@ -93,7 +86,7 @@ fn run_batch(seconds: f64, command: &str) {
 #[test]
 fn a_fork_server_and_its_daemon_may_die() {
     let lab = lab!(2);
-    lab.sh("node1", "mosctl policy set balance=off").ok();
+    lab.set("balance=off");
     let count = |node: &str, words: &str| lab.sh(node, &format!("pgrep -c -f '{words}'")).stdout;
     let moves = |name: &str| {
         lab.start_away(
@@ -126,9 +119,9 @@ fn a_fork_server_and_its_daemon_may_die() {
 
 /// A lab whose first node is so slow that each program leaves it, with `placed` and three versions of its library in `/srv`.
 fn slow_home() -> Lab {
-    let lab = Lab::up_with(2, &["--cpus-per-node", "0"]);
+    let lab = Lab::still(2, &[]);
     lab.put("placed.c", include_str!("../../../programs/cluster/spreading/placed.c"));
-    lab.sh("node1", "mosctl policy set balance=off && mosctl setspeed 100").ok();
+    lab.sh("node1", "mosctl setspeed 100").ok();
     let build =
         "cd /srv && mkdir lib && for n in 1 2 3; do cc -shared -fPIC -DNUMBER=$n placed.c -o $n.so; done &&
         cp 1.so lib/last.so && cc placed.c /srv/lib/last.so -o placed";
@@ -150,7 +143,7 @@ fn a_program_in_the_house_of_an_earlier_one_sees_the_files_as_they_are() {
     let lab = slow_home();
     let wanted = [1, 2, 3, 3, 1, 3, 2, 1].map(|n| format!("{n} {n} {n} {n} {n} {n} {n}\n{n} 0\n")).concat();
     assert_eq!(spread(&lab, CHANGES).end().ok(), wanted);
-    let shepherds = fs::read_to_string(lab.srv("node1", "shepherds")).expect("written");
+    let shepherds = lab.read("shepherds");
     assert!(
         shepherds.lines().collect::<BTreeSet<_>>().len() < shepherds.lines().count(),
         "none was used again: {shepherds}"
@@ -230,8 +223,7 @@ fn a_program_for_which_no_node_was_free_is_placed_later() {
     let lab = slow_home();
     lab.sh("node2", "mosctl block").ok();
     let job = spread(&lab, "./placed; echo away");
-    let has_computed = || lab.sh("node1", "[ $(ps -o times= -C placed) -ge 1 ]").status == 0;
-    wait_until("a second of work at home", has_computed);
+    lab.until("node1", "[ $(ps -o times= -C placed) -ge 1 ]");
     lab.sh("node2", "mosctl noblock").ok();
     assert_eq!(job.end().ok(), "1 away\n");
 }

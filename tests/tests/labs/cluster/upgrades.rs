@@ -40,12 +40,11 @@ fn jobs_at_home_and_away_outlive_an_upgrade_and_move_again() {
     NODES.iter().for_each(|node| lab.await_up(node, 3));
     for name in ["away", "saved_away"] {
         lab.await_place(name, "node2");
-        let refused = lab.sh("node1", &format!("migrate job:{name} node3"));
-        assert!(refused.status == 3 && refused.stderr.contains("home` first"), "{refused:?}");
+        lab.sh("node1", &format!("migrate job:{name} node3")).fails(3, "home` first");
     }
     lab.sh("node1", "mosctl checkpoint job:saved_away").ok();
     for (name, _) in &jobs {
-        ["home", "node3", "node2"].iter().for_each(|to| drop(lab.migrate(name, to)));
+        lab.migrate_along(name, ["home", "node3", "node2"]);
     }
     let wanted = worker::end(&lab, 4, 50);
     for (name, job) in jobs {

@@ -21,7 +21,7 @@ fn ended(lab: &Lab, job: &str) -> Value {
         let events = lab.sh("node1", "mosctl events --no-follow").ok();
         events.lines().map(parsed).find(|event| event["event"] == "job_ended" && event["job"]["job"] == job)
     });
-    parsed(&lab.sh("node1", &format!("mosctl jobs {job} --json")).ok())[0].clone()
+    lab.json("node1", &format!("mosctl jobs {job} --json"))[0].clone()
 }
 
 /// The states of the processes on a node that run this command line, by their first letters.
@@ -107,7 +107,7 @@ compute(); stay('/srv/moved'); compute(); stay('/srv/counted'); sys.exit(3)";
     lab.put("job.py", program);
     let job = lab.start("node1", "cd /srv; mosrun -J sum python3 job.py >sum.out");
     let waits = |name: &str| lab.await_file(&format!("{name}.asked"));
-    let running = || parsed(&lab.sh("node1", "mosctl jobs sum --json").ok())[0].clone();
+    let running = || lab.json("node1", "mosctl jobs sum --json")[0].clone();
     waits("moved");
     lab.migrate("sum", "node2");
     lab.sh("node1", "touch /srv/moved").ok();
@@ -128,14 +128,10 @@ compute(); stay('/srv/moved'); compute(); stay('/srv/counted'); sys.exit(3)";
     lab.verb("restart", &["--daemon", "node1"]).ok();
     lab.await_up("node2", 2);
     let table = wait_for("node1 to answer", || {
-        Some(lab.sh("node2", "mosctl jobs --cluster"))
-            .filter(|ran| ran.status == 0 && ran.stdout.contains("sum"))
+        let ran = lab.sh("node2", "mosctl jobs --cluster");
+        (ran.status == 0 && ran.stdout.contains("sum")).then_some(ran.stdout)
     });
-    assert!(
-        table.stdout.contains("node1,node2") && table.stdout.contains("/srv/sum.out"),
-        "{}",
-        table.stdout
-    );
+    assert!(table.contains("node1,node2") && table.contains("/srv/sum.out"), "{table}");
     let others = lab.sh_as(&lab.user(), "node1", "mosctl jobs --all --json").ok();
     assert!(others.contains("python3") && !others.contains("job.py") && !others.contains("/srv"), "{others}");
 }

@@ -7,11 +7,8 @@ const LENGTH: u64 = 16 << 20;
 /// Has a new job on node 2 print the sum of a file, which must be home's. Returns the bytes that node 2 has received.
 fn read_away(lab: &Lab, file: &str) -> u64 {
     let received = || -> u64 {
-        let counted = lab.sh(
-            "node2",
-            "awk 'NR > 2 && $1 != \"lo:\" { n += $2 } END { printf \"%.0f\", n }' /proc/net/dev",
-        );
-        counted.ok().parse().expect("a number")
+        let count = r#"awk 'NR > 2 && $1 != "lo:" { n += $2 } END { printf "%.0f", n }' /proc/net/dev"#;
+        lab.sh("node2", count).ok().parse().expect("a number")
     };
     let job =
         lab.start_away("reader", &format!("mosrun -J reader sh -c 'read line </srv/go; exec cksum {file}'"));
@@ -24,10 +21,10 @@ fn read_away(lab: &Lab, file: &str) -> u64 {
 
 #[test]
 fn a_file_crosses_the_link_once_and_is_always_homes() {
-    let lab = lab!(2, "--cpus-per-node", "0");
+    let lab = still_lab!(2);
     let make = format!("head -c {LENGTH} /dev/urandom >/srv/open && install -m 600 /srv/open /srv/secret");
     let make = format!("{make} && mkdir -m 700 /srv/closed && cp /srv/open /srv/closed");
-    lab.sh("node1", &format!("mosctl policy set balance=off && mkfifo /srv/go && {make}")).ok();
+    lab.sh("node1", &format!("mkfifo /srv/go && {make}")).ok();
     assert!(read_away(&lab, "/srv/open") > LENGTH);
     // A busy host keeps less at a time.
     wait_until("a read from the cache", || read_away(&lab, "/srv/open") < LENGTH / 8);

@@ -1,6 +1,5 @@
 //! Compares what is on home's disk after a fault or a race with what a guest had been promised.
 
-use std::fs;
 use std::time::{Duration, UNIX_EPOCH};
 use systest::lab::{Lab, Running, wait_until};
 use systest::setting;
@@ -37,7 +36,7 @@ fn length_of_right_log(lab: &Lab) -> usize {
 }
 
 fn said(lab: &Lab) -> Vec<String> {
-    fs::read_to_string(lab.srv("node1", "said")).expect("its output").lines().map(Into::into).collect()
+    lab.read("said").lines().map(Into::into).collect()
 }
 
 #[test]
@@ -65,16 +64,16 @@ fn a_guest_is_never_further_ahead_of_home_than_the_write_lag() {
     require_labs!();
     let lab = lab();
     lab.put("logger.py", LOGGER);
-    lab.sh("node1", "mosctl policy set write_lag=0").ok();
+    lab.set("write_lag=0");
     let job = lab.start_away("logger", "mosrun -J logger python3 /srv/logger.py");
     let now = || UNIX_EPOCH.elapsed().expect("a time").as_secs_f64();
-    let length = || fs::metadata(lab.srv("node1", "disk/log")).map_or(0, |log| log.len());
+    let length = || lab.length("disk/log");
     let write_on = || {
         let before = length();
         wait_until("further lines", || length() > before + 500);
     };
     let cuts = [0.0, 0.3].map(|lag| {
-        lab.sh("node1", &format!("mosctl policy set write_lag={lag}")).ok();
+        lab.set(&format!("write_lag={lag}"));
         write_on();
         lab.verb("partition", &["node2"]).ok();
         let from = now();

@@ -29,8 +29,8 @@ fn lab_with(nodes: u32, program: &str) -> Option<Lab> {
         skip(&format!("needs {program}: run tests/setup"));
         return None;
     };
-    let lab = Lab::up_with(nodes, &["--cpus-per-node", "0"]);
-    lab.sh("node1", "mosctl policy set balance=off && mkdir -m 777 /srv/t").ok();
+    let lab = Lab::still(nodes, &[]);
+    lab.sh("node1", "mkdir -m 777 /srv/t").ok();
     fs::copy(path, lab.srv("node1", program)).expect("copied");
     Some(lab)
 }

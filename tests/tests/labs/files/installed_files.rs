@@ -25,12 +25,12 @@ fn lab() -> Option<Lab> {
         skip("this is a user namespace, or there is no fincore");
         return None;
     }
-    let lab = Lab::up_with(2, &["--cpus-per-node", "0"]);
+    let lab = Lab::still(2, &[]);
     if !["ext2/ext3", "xfs", "btrfs"].contains(&lab.sh("node1", "stat -f -c %T /srv").ok().trim()) {
         skip("no file of this file system is hashed");
         return None;
     }
-    lab.sh("node1", "mosctl policy set balance=off && mkfifo /srv/go /srv/said").ok();
+    lab.sh("node1", "mkfifo /srv/go /srv/said").ok();
     lab.put("reader.py", READER);
     for node in ["node1", "node2"] {
         lab.sh(node, "mkdir /srv/opt && mount --bind /srv/opt /opt").ok();
@@ -107,8 +107,7 @@ fn a_job_keeps_its_installed_file_through_upgrades_of_both_nodes() {
     // As with a library, only the mapping is left.
     assert_eq!(ask(&lab, "os.close(fd); os.close(fd + 1); fd = 0"), "a");
     // The job comes back to the sandbox that it has left.
-    lab.migrate("reader", "home");
-    lab.migrate("reader", "node2");
+    lab.migrate_along("reader", ["home", "node2"]);
     install(&lab, "node1", 'b');
     install(&lab, "node2", 'c');
     assert_eq!(ask(&lab, "fd = os.open('/opt/file', os.O_RDONLY)"), "ab");

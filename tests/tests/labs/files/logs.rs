@@ -1,6 +1,5 @@
 //! Tests logs that are written on several nodes at once.
 
-use std::fs;
 use systest::lab::{Lab, wait_until};
 
 /// Waits while there is a file `wait`. Appends numbered lines to its output until there is a file `enough`. Then it leaves their number in a file of its name.
@@ -11,7 +10,7 @@ const LOGGER: &str = r#"my ($name, $n) = (shift, 0);
 
 /// Checks that a log has each line of these loggers once, whole and in its order.
 fn check_log(lab: &Lab, names: &[&str]) {
-    let log = fs::read_to_string(lab.srv("node1", "log")).expect("a log");
+    let log = lab.read("log");
     let mut next = vec![0; names.len()];
     for line in log.lines() {
         let of = names
@@ -22,10 +21,7 @@ fn check_log(lab: &Lab, names: &[&str]) {
         next[of] += 1;
     }
     for (name, lines) in names.iter().zip(next) {
-        assert_eq!(
-            fs::read_to_string(lab.srv("node1", &format!("{name}.lines"))).ok(),
-            Some(lines.to_string())
-        );
+        assert_eq!(lab.read(&format!("{name}.lines")), lines.to_string());
     }
 }
 
@@ -37,24 +33,22 @@ fn lab_with_logger() -> Lab {
 
 /// Waits until the log has grown by some lines.
 fn await_lines(lab: &Lab) {
-    let length = || fs::metadata(lab.srv("node1", "log")).map_or(0, |log| log.len());
-    let before = length();
-    wait_until("further lines", || length() > before + 50_000);
+    let before = lab.length("log");
+    wait_until("further lines", || lab.length("log") > before + 50_000);
 }
 
 #[test]
 fn loggers_on_several_nodes_lose_no_line_while_they_move() {
-    require_labs!();
     log_from_three_nodes(">>log");
 }
 
 #[test]
 fn loggers_that_share_a_position_lose_no_line_while_they_move() {
-    require_labs!();
     log_from_three_nodes(">log");
 }
 
 fn log_from_three_nodes(output: &str) {
+    require_labs!();
     let lab = lab_with_logger();
     let script = "cd /srv && touch wait && { mosrun -J one perl logger.pl one & mosrun -J two perl logger.pl two & perl logger.pl home; wait; }";
     let running = lab.start("node1", &format!("{script} {output}"));

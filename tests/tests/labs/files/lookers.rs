@@ -15,7 +15,7 @@ const FILES: &str = "cd /srv && mkdir -p rest/0 rest/other && mount -t tmpfs oth
     for n in $(seq 0 19); do mkdir -p w$n/d; echo old >w$n/d/f; done";
 
 /// The looker, with pipes from and to this test.
-pub struct Looker {
+struct Looker {
     child: Child,
     said: BufReader<ChildStdout>,
 }
@@ -29,7 +29,7 @@ impl Looker {
         looker
     }
 
-    pub fn ask(&mut self, question: &str) -> String {
+    fn ask(&mut self, question: &str) -> String {
         writeln!(self.child.stdin.as_ref().expect("a pipe"), "{question}").expect("asked");
         self.hear()
     }
@@ -56,10 +56,10 @@ impl Drop for Looker {
 }
 
 /// A lab, a looker at home, and one on node 2.
-pub fn lookers(options: &str) -> (Lab, Looker, Looker) {
-    let lab = Lab::up_with(3, &["--cpus-per-node", "0"]);
+fn lookers(options: &str) -> (Lab, Looker, Looker) {
+    let lab = Lab::still(3, &[]);
     lab.put("looker.py", LOOKER);
-    lab.sh("node1", &format!("mosctl policy set balance=off && {FILES}")).ok();
+    lab.sh("node1", FILES).ok();
     let (home, away) = (Looker::start(&lab, ""), Looker::start(&lab, &format!("mosrun -J looker {options}")));
     lab.migrate("looker", "node2");
     (lab, home, away)

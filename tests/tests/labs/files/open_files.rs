@@ -4,7 +4,6 @@ use crate::files::strangers::run;
 
 #[test]
 fn scratch_files_are_read_back_with_each_change() {
-    require_labs!();
     const SCRATCH: &str = r#"
 import tempfile
 files = [tempfile.TemporaryFile(dir=".", buffering=0), open("named", "w+b", 0), open("removed", "w+b", 0)]
@@ -20,14 +19,12 @@ assert os.pread(files[2].fileno(), 3, 0) == b"new"
 
 #[test]
 fn a_file_has_its_own_and_strangers_changes_through_moves() {
-    require_labs!();
     const TURNS: &str = include_str!("../../../programs/files/open_files/turns.py");
     run(TURNS, &["node2", "node3", "node1", "node2", "node1"]);
 }
 
 #[test]
 fn a_strangers_write_through_memory_shows_at_once() {
-    require_labs!();
     const MAPS: &str = r#"
 with open("maps.py", "w") as file: file.write("""
 import mmap, os
@@ -43,14 +40,12 @@ assert os.pread(fd, 3, 0) == b"new"
 
 #[test]
 fn a_poll_of_an_idle_pipe_misses_nothing() {
-    require_labs!();
     const POLLS: &str = include_str!("../../../programs/files/open_files/polls.py");
     run(POLLS, &["node2"]);
 }
 
 #[test]
 fn a_pipe_between_threads_goes_along_with_its_bytes() {
-    require_labs!();
     const THREADS: &str = include_str!("../../../programs/files/open_files/threads.py");
     run(THREADS, &["node1", "node2", "node3", "node1"]);
 }
@@ -58,7 +53,6 @@ fn a_pipe_between_threads_goes_along_with_its_bytes() {
 /// git looks at each object that it has linked, and rm at each folder that it has opened.
 #[test]
 fn a_new_link_and_an_opened_folder_have_homes_attributes() {
-    require_labs!();
     const LOOKS: &str = include_str!("../../../programs/files/open_files/looks.py");
     run(LOOKS, &["node2"]);
 }

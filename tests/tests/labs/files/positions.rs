@@ -1,7 +1,7 @@
 //! Tests files whose position a job shares with processes at home, or with its other processes elsewhere.
 
 use crate::steps::{await_step, start};
-use systest::lab::{Lab, wait_until};
+use systest::lab::wait_until;
 
 #[test]
 fn seeks_copies_and_named_offsets_act_as_at_home() {
@@ -34,14 +34,13 @@ fn writers_of_one_log_lose_no_line_through_their_moves() {
 
 #[test]
 fn workers_on_three_nodes_read_their_parents_file() {
-    require_labs!();
     const POOL: &str = include_str!("../../../programs/files/positions/pool.py");
     run_apart(POOL);
 }
 
 /// Runs a program with three workers, each on a node of its own.
 fn run_apart(program: &str) {
-    let lab = Lab::still(3, &[]);
+    let lab = still_lab!(3);
     let running = start(&lab, program);
     (0..3).for_each(|worker| await_step(&lab, &format!("apart{worker}")));
     wait_until("the workers", || lab.processes("node1").len() == 4);
@@ -51,7 +50,6 @@ fn run_apart(program: &str) {
 
 #[test]
 fn appends_from_three_nodes_stay_whole() {
-    require_labs!();
     const WRITERS: &str = include_str!("../../../programs/files/positions/writers.py");
     run_apart(WRITERS);
 }

@@ -72,10 +72,9 @@ fn guests_that_wait_for_a_dead_server_can_be_killed_and_hold_no_others_up() {
 
 #[test]
 fn files_to_which_a_server_gives_one_inode_number_stay_two() {
-    require_labs!();
     require_linux!(6, 7, "mapped files that stay away");
     const TWINS: &str = include_str!("../../../programs/files/served_files/twins.py");
-    let lab = Lab::still(3, &[]);
+    let lab = still_lab!(3);
     let Some(_server) = serve(&lab, "") else { return };
     crate::files::strangers::run_in(&lab, TWINS, &["node2", "node1", "node2", "node3", "node1"]);
 }

@@ -8,7 +8,7 @@ const READER: &str = include_str!("../../../programs/files/strangers/reader.py")
 
 /// Runs a program behind [`READER`], and moves it to these nodes at its steps.
 pub fn run(program: &str, nodes: &[&str]) {
-    run_in(&Lab::still(3, &[]), program, nodes);
+    run_in(&still_lab!(3), program, nodes);
 }
 
 /// [`run`] in a lab that the caller has prepared.
@@ -22,7 +22,6 @@ pub fn run_in(lab: &Lab, program: &str, nodes: &[&str]) {
 
 #[test]
 fn only_one_of_two_renames_to_the_same_name_wins() {
-    require_labs!();
     // The guest's kernel still has the old name when home tells it of the new one.
     const RENAMES: &str = include_str!("../../../programs/files/strangers/renames.py");
     run(RENAMES, &["node2"]);
@@ -30,7 +29,6 @@ fn only_one_of_two_renames_to_the_same_name_wins() {
 
 #[test]
 fn a_mapping_has_the_length_that_a_truncate_by_name_gives() {
-    require_labs!();
     const GROWS: &str = r#"
 import ctypes
 mmap = ctypes.CDLL(None).mmap; mmap.restype = ctypes.c_void_p
@@ -45,7 +43,6 @@ for pages in range(2, 40):
 
 #[test]
 fn the_next_read_has_each_change() {
-    require_labs!();
     const CHANGES: &str = include_str!("../../../programs/files/strangers/reads.py");
     run(CHANGES, &["node2"]);
 }
@@ -53,14 +50,12 @@ fn the_next_read_has_each_change() {
 /// The host spares the kernel its question before a copy if it knows the answer (`is_ready_to_copy`).
 #[test]
 fn the_next_copy_has_each_change() {
-    require_labs!();
     const CHANGES: &str = include_str!("../../../programs/files/strangers/copies.py");
     run(CHANGES, &["node2"]);
 }
 
 #[test]
 fn a_new_private_mapping_of_an_open_file_has_each_change() {
-    require_labs!();
     // Python's own `mmap` would ask for the file's attributes just before.
     const MAPS: &str = r#"
 import ctypes, mmap
@@ -76,7 +71,6 @@ for turn in range(100, 150):
 
 #[test]
 fn stat_has_homes_numbers() {
-    require_labs!();
     // stat(1) asks only for the attributes that it prints.
     const LOOKS: &str = r#"
 for is_own in True, False:
@@ -92,7 +86,6 @@ for is_own in True, False:
 
 #[test]
 fn a_file_that_comes_along_shows_each_change() {
-    require_labs!();
     const BRINGS: &str = r#"
 installed = os.open("/etc/passwd", os.O_RDONLY)
 for step in "123":
@@ -106,7 +99,6 @@ for step in "123":
 
 #[test]
 fn an_append_ends_behind_those_of_others() {
-    require_labs!();
     const APPENDS: &str = r#"
 fd = os.open("log", os.O_WRONLY | os.O_CREAT | os.O_APPEND)
 for turn in range(1, 50):
@@ -118,14 +110,12 @@ for turn in range(1, 50):
 
 #[test]
 fn a_descriptor_for_direct_access_comes_along() {
-    require_labs!();
     const DIRECT: &str = include_str!("../../../programs/files/strangers/direct.py");
     run(DIRECT, &["node2", "node1", "node2", "node3", "node1"]);
 }
 
 #[test]
 fn a_program_that_has_just_started_cannot_be_overwritten() {
-    require_labs!();
     const STARTS: &str = r#"
 at_home("cp /bin/cat own")
 child = subprocess.Popen(["./own"], stdin=subprocess.PIPE)

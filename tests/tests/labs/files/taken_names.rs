@@ -1,6 +1,6 @@
 //! Moves jobs whose directories and mapped files have given their names to others. A move may fail, but must not take the other.
 
-use crate::steps::{await_step, go_on, start, tour};
+use crate::steps::{await_step, go_on, start, tour, toured};
 use systest::setting;
 
 const JOB: &str = include_str!("../../../programs/files/taken_names/job.py");
@@ -42,9 +42,7 @@ fn a_job_keeps_what_is_unmounted_covered_made_anew_or_swapped() {
 #[test]
 fn a_job_may_work_in_a_directory_of_which_each_node_has_its_own() {
     let lab = still_lab!(3);
-    let job = start(&lab, "os.chdir('/dev'); wait('0'); print(os.getcwd())");
-    tour(&lab, &["node2"]);
-    assert_eq!(job.end().ok(), "/dev\n");
+    assert_eq!(toured(&lab, "os.chdir('/dev'); wait('0'); print(os.getcwd())", &["node2"]), "/dev\n");
 }
 
 #[test]

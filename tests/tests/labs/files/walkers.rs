@@ -186,7 +186,6 @@ git gc -q && git fsck --full && git checkout -q other && git ls-files -s && git 
 #[test]
 fn a_log_is_followed_through_its_rotation() {
     let lab = still_lab!(3);
-    let folder = lab.srv("node1", "jobs");
     let follow = |how: &str, move_to: &dyn Fn(&str)| {
         lab.put("jobs/log", "begin\n");
         // tail must not use inotify(7), which is refused by name.
@@ -195,10 +194,7 @@ fn a_log_is_followed_through_its_rotation() {
             "node1",
             &format!("cd /srv/jobs && {{ {how} {tail} >out 2>err & echo $! >pid; wait; }}; cat out err"),
         );
-        let says = |line: &str| {
-            let is_there = || fs::read_to_string(folder.join("out")).is_ok_and(|out| out.contains(line));
-            wait_until(line, is_there);
-        };
+        let says = |line: &str| lab.await_text("jobs/out", line);
         says("begin");
         if !how.is_empty() {
             lab.await_job("node1", "log");
@@ -246,7 +242,7 @@ os.execvp('bindfs', ['bindfs', '-f', '--no-allow-other', '--force-user=%d' % uid
     let job = |how: &str| {
         format!("exec runuser -u {user} -- sh -c 'cd /srv/jobs/closed && exec {how} ./tool ../script'")
     };
-    let run = |how: &str, mut between: Box<dyn FnMut(&str)>| {
+    let run = |how: &str, between: &dyn Fn(&str)| {
         let running = lab.start("node1", &job(how));
         wait_until("the script", || there.join("ready").exists());
         if !how.is_empty() {
@@ -265,8 +261,8 @@ os.execvp('bindfs', ['bindfs', '-f', '--no-allow-other', '--force-user=%d' % uid
             .ok();
         said
     };
-    let at_home = run("", Box::new(|_| {}));
-    let away = run("mosrun -J closed", Box::new(|to| drop(lab.migrate("closed", to))));
+    let at_home = run("", &|_| {});
+    let away = run("mosrun -J closed", &|to| drop(lab.migrate("closed", to)));
     assert_eq!(away, at_home);
 }
 
@@ -289,7 +285,7 @@ fn working_directories_are_what_they_are_and_not_their_names() {
             lab.await_job("node1", "inside");
         }
         for (turn, to) in moves.iter().enumerate() {
-            wait_until("the script", || folder.join(format!("at{turn}")).exists());
+            lab.await_file(&format!("jobs/at{turn}"));
             let inside = folder.join("closed/in");
             match turn {
                 1 => fs::rename(inside.join("a"), inside.join("b")).expect("renamed"),
@@ -299,7 +295,7 @@ fn working_directories_are_what_they_are_and_not_their_names() {
             if !to.is_empty() {
                 lab.migrate("inside", to);
             }
-            fs::write(folder.join(format!("turn{turn}")), b"").expect("written");
+            lab.put(&format!("jobs/turn{turn}"), b"");
         }
         running.end().ok()
     };
@@ -312,9 +308,8 @@ fn working_directories_are_what_they_are_and_not_their_names() {
 fn files_that_come_ahead_leave_descriptors_for_those_that_are_opened() {
     const TREE: &str =
         "perl -e 'for $d (1..150) { mkdir $d; for (1..20) { open F, qq(>$d/$_); print F qq($_\\n) } }'";
-    let lab = lab!(2, "--cpus-per-node", "0");
-    lab.sh("node1", "mosctl policy set balance=off && prlimit --nofile=1024:1024 --pid $(pgrep -ox migd)")
-        .ok();
+    let lab = still_lab!(2);
+    lab.sh("node1", "prlimit --nofile=1024:1024 --pid $(pgrep -ox migd)").ok();
     lab.sh("node1", &format!("mkdir /srv/tree && cd /srv/tree && {TREE}")).ok();
     let running = lab.start_away(
         "few",

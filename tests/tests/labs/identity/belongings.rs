@@ -29,10 +29,7 @@ fn one_of_each_moves_to_and_fro() {
         (0..2).map(|_| lab.start("node2", "exec timeout 600 sh -c 'while :; do :; done'")).collect();
     let running = lab.start("node1", "exec mosrun -J each python3 /srv/job.py > /srv/said");
     has_said(&lab, "ready");
-    for _ in 0..4 {
-        lab.migrate("each", "node2");
-        lab.migrate("each", "home");
-    }
+    lab.migrate_along("each", ["node2", "home"].repeat(4));
     lab.migrate("each", "node2");
     lab.put("stop", "");
     has_said(&lab, "all is there");
@@ -52,9 +49,7 @@ fn what_a_guest_has_mapped_is_not_in_its_way_home() {
     lab.migrate("wide", "node2");
     lab.put("map", "");
     has_said(&lab, "mapped");
-    lab.migrate("wide", "home");
-    lab.migrate("wide", "node2");
-    lab.migrate("wide", "home");
+    lab.migrate_along("wide", ["home", "node2", "home"]);
     lab.put("stop", "");
     running.end().ok();
     has_said(&lab, "all is there");

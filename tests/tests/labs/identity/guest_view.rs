@@ -168,15 +168,14 @@ fn open_files_have_their_names_and_devices_can_be_made() {
         "node1",
         "script -qec 'mosrun -J asks python3 /srv/asks.py >/srv/asks/out' /dev/null </dev/null",
     );
-    let at = |name: String| lab.srv("node1", &format!("asks/{name}"));
     for (turn, place) in ["node2", "node3", "node2"].iter().enumerate() {
-        wait_until("the program", || at(format!("ready{turn}")).exists());
+        lab.await_file(&format!("asks/ready{turn}"));
         lab.await_job("node1", "asks");
         lab.migrate("asks", place);
-        fs::write(at(format!("go{turn}")), b"").expect("written");
+        lab.put(&format!("asks/go{turn}"), b"");
     }
     running.end().ok();
-    assert_eq!(fs::read_to_string(at("said".into())).expect("it has said"), "right\n".repeat(3));
+    assert_eq!(lab.read("asks/said"), "right\n".repeat(3));
 }
 
 const DESCRIBES: &str = include_str!("../../../programs/identity/guest_view/describes.py");

@@ -2,7 +2,7 @@
 //! asks.
 
 use crate::steps::{expect_at, go_on, move_at, pass_at, start, tour, toured};
-use systest::lab::{Lab, wait_until};
+use systest::lab::wait_until;
 use systest::skip;
 
 /// Questions of a script, each with the node on which it is answered. `$OTHER` is a process outside of the job.
@@ -85,8 +85,7 @@ fn other_open_files_of_proc_go_home_and_nowhere_else() {
     let job = start(&lab, WATCHES_ITSELF);
     tour(&lab, &["node2"]);
     expect_at(&lab, "open", "node2");
-    let refused = lab.sh("node1", "migrate job:away node3");
-    assert!(refused.status == 4 && refused.stderr.contains("/proc/meminfo"), "{}", refused.stderr);
+    lab.sh("node1", "migrate job:away node3").fails(4, "/proc/meminfo");
     go_on(&lab, "open");
     pass_at(&lab, "home", "node1");
     assert_eq!(job.end().ok(), "True True True\nb'MemTotal:' True\n");
@@ -97,11 +96,10 @@ const RUNTIME: &str = include_str!("../../../programs/identity/machine_files/run
 
 #[test]
 fn files_of_proc_that_runtimes_keep_open_go_along() {
-    require_labs!();
     if linux::process_vm::only_tracers_force() {
         return skip("this kernel lets no program write its code through /proc");
     }
-    let lab = Lab::still(3, &[]);
+    let lab = still_lab!(3);
     let ways = ["node2", "node1", "node2", "node3", "node1"].map(|to| format!("{to} --post-copy"));
     toured(&lab, RUNTIME, &ways.each_ref().map(String::as_str));
 }

@@ -1,6 +1,5 @@
 //! Tests that a process has its own rights and no others: away, and when it has come home.
 
-use std::fs;
 use systest::lab::Lab;
 
 const USER: &str = "setpriv --reuid 1234 --regid 1234 --groups 77";
@@ -8,7 +7,7 @@ const USER: &str = "setpriv --reuid 1234 --regid 1234 --groups 77";
 const TURNS: &str = "after() { until [ -e $1 ]; do sleep 0.05; done; }; export -f after";
 
 fn bash(lab: &Lab, script: &str) -> String {
-    fs::write(lab.srv("node1", "script"), format!("cd /srv/jobs; {TURNS}\n{script}")).expect("written");
+    lab.put("script", format!("cd /srv/jobs; {TURNS}\n{script}"));
     lab.sh("node1", "bash -e /srv/script").ok()
 }
 
@@ -139,12 +138,11 @@ fn rights_that_home_could_not_tell_apart_keep_a_job_there() {
 
 #[test]
 fn a_program_that_may_not_be_read_is_started_at_home() {
-    require_labs!();
     let script = format!(
         "install -m 711 /bin/echo p; {USER} mosrun bash -c 'touch ready; after go; ./p runs; true' &
          after ready; migrate $! node2 >&2; touch go; wait"
     );
-    assert_eq!(bash(&Lab::still(2, &[]), &script), "runs\n");
+    assert_eq!(bash(&still_lab!(2), &script), "runs\n");
 }
 
 /// Gives a job a terminal of another devpts, which has the number of one of root's. Prints what has arrived at root's.
@@ -171,10 +169,9 @@ fn a_strangers_terminal_with_the_same_number_is_not_the_jobs() {
 
 #[test]
 fn roots_rights_map_no_file_for_a_users_process() {
-    require_labs!();
     let script = format!(
         "cp /bin/bash p; mosrun bash -c '{USER} ./p -c \"touch ready; after end\"; echo $?' &
          after ready; chmod 700 p; migrate $! node2 2>&1 | grep -o 'opening /srv/jobs/p'; touch end; wait"
     );
-    assert_eq!(bash(&Lab::still(2, &[]), &script), "opening /srv/jobs/p\n0\n");
+    assert_eq!(bash(&still_lab!(2), &script), "opening /srv/jobs/p\n0\n");
 }

@@ -291,7 +291,7 @@ fn a_job_that_goes_from_host_to_host_keeps_few_numbers() {
     require_labs!();
     let lab = lab();
     let _job = lab.start_job("away", "exec mosrun -J away sleep 600");
-    ["node2", "node3", "node2", "node3"].into_iter().for_each(|node| _ = lab.migrate("away", node));
+    lab.migrate_along("away", ["node2", "node3"].repeat(2));
     let blocks =
         "grep -c OFDLCK $(find /proc/[0-9]*/fd -lname '*/reserved-pids' | sed s/fd/fdinfo/) | grep -c :1$";
     wait_until("a single block", || lab.sh("node1", blocks).stdout == "1\n");

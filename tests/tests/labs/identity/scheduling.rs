@@ -1,18 +1,16 @@
 //! Tests guests that choose CPUs and priorities for their threads, as OpenMP, .NET and Bun do.
 
 use crate::steps::{move_at, start, toured};
-use systest::lab::Lab;
 use systest::skip;
 
 const CHOOSES: &str = include_str!("../../../programs/identity/scheduling/chooses.py");
 
 #[test]
 fn threads_get_their_cpus_and_priorities_away_and_bring_them_home() {
-    require_labs!();
     if std::thread::available_parallelism().is_ok_and(|cpus| cpus.get() < 2) {
         return skip("there is one CPU");
     }
-    let lab = Lab::still(3, &[]);
+    let lab = still_lab!(3);
     let running = start(&lab, CHOOSES);
     for (step, (at, to)) in [(1, 2), (2, 3), (3, 1), (1, 2), (1, 2), (1, 3)].into_iter().enumerate() {
         move_at(&lab, &step.to_string(), &format!("node{at}"), &format!("node{to}"));

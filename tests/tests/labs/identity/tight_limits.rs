@@ -18,8 +18,7 @@ fn files_below_the_longest_path_stay_open() {
     let job = start(&lab, include_str!("../../../programs/identity/tight_limits/longest_path.py"));
     tour(&lab, &["node2", "node3", "node1"]);
     await_step(&lab, "3");
-    let said = lab.sh("node1", "migrate job:away node2").stderr;
-    assert!(said.contains("File name too long"), "{said}");
+    lab.sh("node1", "migrate job:away node2").complains("File name too long");
     go_on(&lab, "3");
     assert_eq!(job.end().ok(), "kept 16\n");
 }

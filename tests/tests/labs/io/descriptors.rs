@@ -30,9 +30,7 @@ fn descriptors_are_what_they_would_be_without_a_move() {
         lab.put(&format!("step{step}"), "");
         let seen = format!("seen {step}\n");
         wait_until(&seen, || ["moved", "twin"].iter().all(|name| said(name).contains(&seen)));
-        let look = |name: &str| {
-            std::fs::read_to_string(lab.srv("node1", &format!("{name}.{step}"))).expect("what it has seen")
-        };
+        let look = |name: &str| lab.read(&format!("{name}.{step}"));
         let (moved, twin) = (look("moved"), look("twin"));
         let different = moved.lines().zip(twin.lines()).find(|(moved, twin)| moved != twin);
         assert_eq!((different, moved.len()), (None, twin.len()), "step {step}, to {to}");

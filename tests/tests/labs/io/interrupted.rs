@@ -1,6 +1,5 @@
 //! Signals whose handlers lack `SA_RESTART` end only those calls of a guest that they would end at home.
 
-use std::fs;
 use systest::lab::wait_until;
 
 #[test]
@@ -9,7 +8,7 @@ fn only_calls_that_sleep_fail_with_eintr() {
     lab.put("job.c", include_str!("../../../programs/io/interrupted/interrupted.c"));
     lab.sh("node1", "cd /srv && cc -pthread job.c -o job").ok();
     let mut job = lab.start_job("timers", "cd /srv && mosrun -J timers ./job </dev/null");
-    let turns = || fs::metadata(lab.srv("node1", "turns")).map_or(0, |file| file.len());
+    let turns = || lab.length("turns");
     for (to, more) in [("node2", 100), ("home", 1), ("node2", 10), ("home", 1), ("node2", 10)] {
         lab.migrate("timers", to);
         let before = turns();

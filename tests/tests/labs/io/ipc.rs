@@ -29,9 +29,7 @@ fn no_message_is_lost_or_doubled_and_nothing_is_undone_in_a_move() {
     let running = start_with_calls(&lab, TALK);
     tour(&lab, &["node2"]);
     expect_at(&lab, "talks", "node2");
-    for node in ["node3", "home", "node2"].repeat(5) {
-        lab.migrate("away", node);
-    }
+    lab.migrate_along("away", ["node3", "home", "node2"].repeat(5));
     go_on(&lab, "talks");
     assert_eq!(running.end().ok(), "0 0 ENOMSG\n");
 }
@@ -47,11 +45,10 @@ wait("2")
 
 #[test]
 fn fakeroot_begins_away_and_goes_along() {
-    require_labs!();
     if !std::path::Path::new("/usr/bin/fakeroot-sysv").exists() {
         return skip("needs fakeroot");
     }
-    let lab = Lab::still(3, &[]);
+    let lab = still_lab!(3);
     assert_eq!(toured(&lab, FAKEROOT, &["node2", "node3", "node1"]), "0/0\n7/0\n0/0\n");
 }
 

@@ -27,8 +27,7 @@ fn a_read_lease_lasts_through_moves_and_holds_writers_up() {
     tour(&lab, &["node2", "node3", "node1", "node2"]);
     expect_at(&lab, "held", "node2");
     assert_eq!(leases_at_home(&lab), 2);
-    let refused = lab.sh("node1", "mosctl checkpoint job:away").stderr;
-    assert!(refused.contains("its lease is saved only at home"), "{refused}");
+    lab.sh("node1", "mosctl checkpoint job:away").complains("its lease is saved only at home");
     go_on(&lab, "held");
     lab.sh("node1", "cd /srv/jobs; echo new >brought; echo new >taken").ok();
     expect_at(&lab, "broken", "node2");
@@ -52,8 +51,7 @@ fn a_lease_ends_with_its_file_and_a_write_lease_needs_home() {
         expect_at(&lab, step, node);
         wait_until(step, || leases_at_home(&lab) == leases);
         if node == "node1" {
-            let refused = lab.sh("node1", "migrate job:away node2").stderr;
-            assert!(refused.contains("cannot be held for it at home"), "{refused}");
+            lab.sh("node1", "migrate job:away node2").complains("cannot be held for it at home");
         }
         go_on(&lab, step);
     }

@@ -67,9 +67,7 @@ fn a_call_that_is_to_be_repeated_does_not_hold_its_folder_up_in_a_freeze() {
     let running = start(&lab, MAKERS);
     tour(&lab, &["node2"]);
     await_step(&lab, "working");
-    for to in ["node3 --stop", "node2 --stop"].repeat(6) {
-        lab.migrate("away", to);
-    }
+    lab.migrate_along("away", ["node3 --stop", "node2 --stop"].repeat(6));
     go_on(&lab, "end");
     running.end().ok();
 }

@@ -81,7 +81,7 @@ fn a_lock_ends_before_a_flock_that_ends_later() {
     let lab = still_lab!(3);
     let away = start(&lab, RELAY);
     tour(&lab, &["node2"]);
-    lab.start_as(&lab.user(), "node1", "cd /srv/jobs; /usr/bin/python3 job.py here").end().ok();
+    lab.sh_as(&lab.user(), "node1", "cd /srv/jobs; /usr/bin/python3 job.py here").ok();
     away.end().ok();
 }
 
@@ -96,7 +96,7 @@ fn no_update_is_lost_of_a_database_that_others_visit() {
         let running = start(&lab, &DATABASE.replace("MODE", mode));
         tour(&lab, &["node2"]);
         for to in ["node3", "node2", "node3"] {
-            lab.start_as(&lab.user(), "node1", "cd /srv/jobs; /usr/bin/python3 job.py once").end().ok();
+            lab.sh_as(&lab.user(), "node1", "cd /srv/jobs; /usr/bin/python3 job.py once").ok();
             lab.migrate("away", to);
         }
         go_on(&lab, "end");

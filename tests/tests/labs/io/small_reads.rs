@@ -1,14 +1,13 @@
 //! Small reads of a pipe at home . Each byte must reach one reader, once and in its order.
 
 use crate::steps::{WAIT, await_step, go_on, tour};
-use std::fs;
 use systest::lab::{Lab, Running};
 
 /// Starts a script in which `JOB` is this program, and `NUMBERS` writes lines of eight bytes.
 fn start(lab: &Lab, script: &str, program: &str) -> Running {
     lab.put("jobs/job.py", format!("{WAIT}{program}"));
     let script = script.replace("JOB", "/usr/bin/python3 job.py").replace("NUMBERS", "seq 1000000 1004999");
-    fs::write(lab.srv("node1", "script"), format!("cd /srv/jobs; {script}")).expect("written");
+    lab.put("script", format!("cd /srv/jobs; {script}"));
     lab.start_job("away", "bash /srv/script")
 }
 

@@ -20,7 +20,7 @@ pub fn login(lab: &Lab) -> Terminal {
 
 /// Runs a test with the job at home, and then with the job on node 2.
 fn in_both_places(test: impl Fn(&Lab, &mut Terminal, Option<&str>)) {
-    let lab = Lab::up(2);
+    let lab = lab!(2);
     let mut terminal = login(&lab);
     for to in [None, Some("node2")] {
         test(&lab, &mut terminal, to);
@@ -38,7 +38,6 @@ fn start(lab: &Lab, terminal: &mut Terminal, job: &str, command: &str, to: Optio
 
 #[test]
 fn ctrl_c_runs_the_jobs_own_handler() {
-    require_labs!();
     in_both_places(|lab, terminal, to| {
         let job = if to.is_some() { "h-away" } else { "h-home" };
         let program = r#"perl -e '$SIG{INT} = sub { print "got it\n"; exit 5 }; print "han", "dles\n"; sleep 1 while 1'"#;
@@ -55,7 +54,6 @@ fn ctrl_c_runs_the_jobs_own_handler() {
 
 #[test]
 fn ctrl_z_stops_and_fg_continues() {
-    require_labs!();
     in_both_places(|lab, terminal, to| {
         let job = if to.is_some() { "z-away" } else { "z-home" };
         start(lab, terminal, job, "sleep 1000", to);
@@ -79,7 +77,6 @@ fn ctrl_z_stops_and_fg_continues() {
 
 #[test]
 fn keys_typed_reach_the_job() {
-    require_labs!();
     in_both_places(|lab, terminal, to| {
         let job = if to.is_some() { "k-away" } else { "k-home" };
         let program = r#"perl -e '$_ = <STDIN>; print "read: $_"; exit 0'"#;
@@ -93,7 +90,6 @@ fn keys_typed_reach_the_job() {
 /// bash goes on with its script unless the program that it waits for has died of the signal too.
 #[test]
 fn ctrl_c_reaches_programs_that_have_just_begun() {
-    require_labs!();
     in_both_places(|lab, terminal, to| {
         let job = if to.is_some() { "young-away" } else { "young-home" };
         start(

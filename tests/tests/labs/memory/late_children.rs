@@ -10,8 +10,8 @@ const FORKER: &str = include_str!("../../../programs/memory/late_children/forker
 #[test]
 fn they_keep_their_parents_pages_in_common_and_have_their_own() {
     let lab = still_lab!(3);
-    lab.sh("node1", "mosctl policy set migration_bandwidth=60000000 && mosctl policy set keep_memory_ms=0")
-        .ok();
+    lab.set("migration_bandwidth=60000000");
+    lab.set("keep_memory_ms=0");
     let running = start(&lab, FORKER);
     await_step(&lab, "0");
     go_on(&lab, "0");

@@ -58,8 +58,8 @@ fn a_child_gets_none_of_memory_that_a_fork_wipes() {
     let running = start(&lab, FORKER);
     tour(&lab, &["node2"]);
     expect_at(&lab, "filled", "node2");
-    lab.sh("node1", "mosctl policy set migration_bandwidth=5000000 && migrate --post-copy job:away home")
-        .ok();
+    lab.set("migration_bandwidth=5000000");
+    lab.sh("node1", "migrate --post-copy job:away home").ok();
     assert_eq!(running.end().ok(), "[0, 0, 1024]\n[1024, 1024, 1024]\n");
 }
 
@@ -69,7 +69,7 @@ fn a_guest_forks_before_its_pages_have_come() {
     let lab = still_lab!(3);
     let running = start(&lab, FORKER);
     expect_at(&lab, "filled", "node1");
-    lab.sh("node1", "mosctl policy set migration_bandwidth=1000000 && migrate --post-copy job:away node2")
-        .ok();
+    lab.set("migration_bandwidth=1000000");
+    lab.sh("node1", "migrate --post-copy job:away node2").ok();
     assert_eq!(running.end().ok(), "True\nTrue\nTrue\n");
 }

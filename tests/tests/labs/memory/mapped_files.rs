@@ -22,7 +22,7 @@ fn contents(lab: &Lab, name: &str) -> Vec<u8> {
 
 /// Moves two processes that wait for each other's writes, and compares the result with an unmoved run.
 fn written_in_turns(as_user: bool) {
-    let lab = Lab::still(3, &[]);
+    let lab = still_lab!(3);
     lab.put("jobs/script", include_str!("../../../programs/works/mapped.py"));
     let job = |command: &str| match as_user {
         true => format!("exec runuser -u {} -- sh -c 'cd /srv/jobs && {command}'", lab.user()),
@@ -52,13 +52,11 @@ fn written_in_turns(as_user: bool) {
 
 #[test]
 fn files_mapped_shared_by_a_subtree_stay_one() {
-    require_labs!();
     written_in_turns(false);
 }
 
 #[test]
 fn files_mapped_shared_by_a_users_subtree_stay_one() {
-    require_labs!();
     written_in_turns(true);
 }
 
@@ -81,8 +79,7 @@ fn mapped_files_that_are_renamed_removed_and_cut_at_home() {
     lab.sh("node1", &format!("cd /srv/jobs && {change}")).ok();
     lab.put("jobs/changed", b"");
     await_step(&lab, "done");
-    lab.migrate("names", "node3");
-    lab.migrate("names", "home");
+    lab.migrate_along("names", ["node3", "home"]);
     let other = contents(&lab, "other");
     assert_eq!((other.len(), &other[..5], &other[4096..4100]), (3 * 4096, &b"begin"[..], &b"away"[..]));
     assert_eq!(&other[5000..5003], b"new");
@@ -90,9 +87,7 @@ fn mapped_files_that_are_renamed_removed_and_cut_at_home() {
     assert_eq!(contents(&lab, "cut").len(), 4096, "nothing is written behind its end");
     assert!(!lab.srv("node1", "jobs/removed").exists());
     // From the next move on, the removed file goes with the process.
-    for to in ["node2", "home"] {
-        lab.migrate("names", to);
-    }
+    lab.migrate_along("names", ["node2", "home"]);
     lab.put("jobs/home", b"");
     let as_written = "b'begin' b'away' b'new'\n";
     assert_eq!(running.end().ok(), format!("{as_written}{as_written}b'begin' b'\\x00\\x00\\x00'\n0\n"));
@@ -149,9 +144,7 @@ fn who_else_uses_a_mapped_file_is_named() {
             "/srv/jobs/data: a file mapped shared and writable, which process {} {words}",
             pid.trim()
         );
-        let refused = lab.sh("node1", "migrate job:own node2");
-        assert_eq!(refused.status, 4, "{}{}", refused.stdout, refused.stderr);
-        assert!(refused.stderr.contains(&expected), "{expected:?} is not in: {}", refused.stderr);
+        lab.sh("node1", "migrate job:own node2").fails(4, &expected);
         let explained = lab.sh("node1", "migrate job:own node2 --explain");
         let said = format!("{}{}", explained.stdout, explained.stderr);
         assert!(said.contains(&expected), "{expected:?} is not in: {said}");
@@ -159,8 +152,7 @@ fn who_else_uses_a_mapped_file_is_named() {
         other.end();
         fs::remove_file(lab.srv("node1", "jobs/other")).expect("removed");
     }
-    lab.migrate("own", "node2");
-    lab.migrate("own", "home");
+    lab.migrate_along("own", ["node2", "home"]);
     lab.put("jobs/stop", b"");
     assert_eq!(running.end().ok(), "b'\\x00\\x00\\x00'\n0\n");
 }
@@ -210,8 +202,7 @@ fn a_mapping_for_reading_stays_away_until_somebody_writes() {
     let lab = still_lab!(3);
     let running = start_mapper(&lab);
     at_home(&lab, "ask map data r");
-    lab.migrate("mapper", "node2");
-    lab.migrate("mapper", "node3");
+    lab.migrate_along("mapper", ["node2", "node3"]);
     assert_eq!(at_home(&lab, "exec 3<data; head -c1 data; ask get"), "aa");
     assert_eq!(place(&lab), "node3");
     let refused = at_home(&lab, "exec 3<>data; put b; ask get; ! migrate job:mapper node2 --explain 2>&1");
@@ -299,18 +290,18 @@ fn check_counts(now: &[u8], before: &[u8]) {
 fn the_host_is_lost_with_a_mapped_file() {
     let lab = still_lab!(3, "--bandwidth", "400mbit");
     // Without retained memory, all of the job's memory moves each way.
-    lab.sh("node1", "mosctl policy set keep_memory_ms=0").ok();
+    lab.set("keep_memory_ms=0");
     let running = start(&lab, "counts", &format!("{MAPPING}{COUNTING}"));
     // A host that is lost on the way out costs nothing.
     let moving = lab.begin_move("counts", "node2", 8);
-    lab.sh("node2", "pkill -9 -f '[s]hepherd host'").ok();
+    lab.kill_host_shepherds("node2");
     assert_ne!(moving.end().status, 0);
     lab.migrate("counts", "node3");
     let before = contents(&lab, "counts");
     check_counts(&before, &vec![0; 64 * 4096]);
     // A host that is lost on the way home costs the guest, but not the bytes that were written back.
     let moving = lab.begin_move("counts", "home", 8);
-    lab.sh("node3", "pkill -9 -f '[s]hepherd host'").ok();
+    lab.kill_host_shepherds("node3");
     assert_ne!(moving.end().status, 0);
     assert_eq!(running.end().ok(), "121\n");
     check_counts(&contents(&lab, "counts"), &before);
@@ -319,8 +310,8 @@ fn the_host_is_lost_with_a_mapped_file() {
 #[test]
 fn the_link_is_cut_from_a_mapped_file() {
     let lab = still_lab!(2, "--bandwidth", "400mbit");
-    lab.sh("node1", "mosctl policy set keep_memory_ms=0").ok();
-    lab.sh("node1", "mosctl policy set patience=4s").ok();
+    lab.set("keep_memory_ms=0");
+    lab.set("patience=4s");
     let running = start(&lab, "counts", &format!("{MAPPING}{COUNTING}"));
     lab.migrate("counts", "node2");
     let before = contents(&lab, "counts");

@@ -1,7 +1,7 @@
 //! Tests memfds and deleted files that are mapped shared.
 
 use crate::steps::{await_step, go_on, start, toured};
-use systest::lab::{Lab, wait_until};
+use systest::lab::wait_until;
 
 /// Changes three files in all ways, and knows what each must hold. The second is sealed, and the third is as those of
 /// Python's `multiprocessing.Array`.
@@ -32,9 +32,8 @@ fn they_go_ahead_and_arrive_with_all_changes() {
 
 #[test]
 fn one_that_is_locked_or_may_get_a_name_stays_the_same_file() {
-    require_labs!();
     require_linux!(6, 7, "reads of a mapped file away");
     const KEEPER: &str = include_str!("../../../programs/memory/memory_files/keeper.py");
-    let lab = Lab::still(3, &[]);
+    let lab = still_lab!(3);
     toured(&lab, KEEPER, &["node2", "node1", "node2", "node3", "node1", "node2"]);
 }

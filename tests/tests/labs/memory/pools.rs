@@ -9,7 +9,7 @@ pub const POOL: &str = include_str!("../../../programs/memory/pools/pool.py");
 
 fn forgetful_lab() -> Lab {
     let lab = Lab::still(3, &[]);
-    lab.sh("node1", "mosctl policy set keep_memory_ms=0").ok();
+    lab.set("keep_memory_ms=0");
     lab
 }
 
@@ -24,7 +24,7 @@ fn workers_from_home_and_from_hosts_keep_their_pages_in_common() {
         await_step(&lab, &step.to_string());
         match step {
             1 => drop(lab.sh("node1", "migrate --dry-run job:away home").ok()),
-            3 => drop(lab.sh("node1", "mosctl policy set keep_memory_ms=60000").ok()),
+            3 => lab.set("keep_memory_ms=60000"),
             _ => {}
         }
         lab.migrate("away", to);
@@ -57,7 +57,7 @@ for step in ("node2", "home"):
 end(workers)
 "#;
     let lab = forgetful_lab();
-    lab.sh("node1", "mosctl policy set migration_bandwidth=10000000").ok();
+    lab.set("migration_bandwidth=10000000");
     let running = start(&lab, &format!("{POOL}{JOINING}"));
     for (to, node) in [("node2", "node2"), ("home", "node1")] {
         await_step(&lab, to);

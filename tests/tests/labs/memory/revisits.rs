@@ -58,12 +58,11 @@ fn who_keeps_memory_dies() {
     const STEPS: u32 = 2000;
     let lab = lab();
     // The shepherds must still be there when they are to be killed.
-    lab.sh("node1", "mosctl policy set keep_memory_ms=600000").ok();
+    lab.set("keep_memory_ms=600000");
     let (mut running, pid) = start(&lab, STEPS);
-    let home = format!("pkill -9 -f '[s]hepherd home.*--pid {pid} '");
     let disturbances: [(&str, &dyn Fn()); 5] = [
-        ("the host's shepherd", &|| drop(lab.sh("node2", "pkill -9 -f '[s]hepherd host'").ok())),
-        ("home's shepherd", &|| drop(lab.sh("node1", &home).ok())),
+        ("the host's shepherd", &|| lab.kill_host_shepherds("node2")),
+        ("home's shepherd", &|| lab.kill_home_shepherd(pid)),
         ("the host's daemon", &|| drop(lab.verb("restart", &["--daemon", "node2"]).ok())),
         ("home's daemon", &|| drop(lab.verb("restart", &["--daemon", "node1"]).ok())),
         ("the host", &|| drop(lab.verb("restart", &["node2"]).ok())),
@@ -72,8 +71,7 @@ fn who_keeps_memory_dies() {
         lab.await_up("node1", 2);
         lab.await_up("node2", 2);
         wait_for("the job to be known at home", || lab.job("node1", "w"));
-        lab.migrate("w", "node2");
-        lab.migrate("w", "home");
+        lab.migrate_along("w", ["node2", "home"]);
         disturb();
         assert!(running.runs(), "{who} is gone, and the job too");
         std::thread::sleep(Duration::from_millis(300));
@@ -91,10 +89,9 @@ fn what_nobody_comes_back_for_is_forgotten() {
     require_labs!();
     const STEPS: u32 = 500;
     let lab = lab();
-    lab.sh("node1", "mosctl policy set keep_memory_ms=1000").ok();
+    lab.set("keep_memory_ms=1000");
     let (mut running, _) = start(&lab, STEPS);
-    lab.migrate("w", "node2");
-    lab.migrate("w", "home");
+    lab.migrate_along("w", ["node2", "home"]);
     lab.await_gone(&["node1", "node2"], "migd shepherd");
     assert!(running.runs(), "it is the worker that goes on");
     assert!(lab.migrate_bytes("w", "node2") >= ALL, "nothing was left to come back to");

@@ -9,13 +9,7 @@ const NO_GROUPS: &str = "there is no control group for memory";
 
 #[track_caller]
 fn expect_no_room(lab: &Lab, how: &str, to: &str) {
-    let refused = lab.sh("node1", &format!("migrate {how} job:away {to}"));
-    assert!(
-        refused.stderr.contains("too little free memory"),
-        "{how} {to}: {}{}",
-        refused.stdout,
-        refused.stderr
-    );
+    lab.sh("node1", &format!("migrate {how} job:away {to}")).complains("too little free memory");
 }
 
 #[test]
@@ -40,19 +34,14 @@ fn a_job_that_has_outgrown_its_home_stays_away_until_there_is_room() {
     await_step(&lab, "home");
     go_on(&lab, "home");
     let ended = running.end();
-    assert_eq!(
-        ended.stderr.matches("its home node has too little free memory").count(),
-        1,
-        "{}",
-        ended.stderr
-    );
+    assert_eq!(ended.stderr.matches("its home node has too little free memory").count(), 1, "{ended:?}");
     ended.ok();
 }
 
 #[test]
 fn a_job_gets_back_under_a_tight_limit_of_its_own() {
     let lab = still_lab!(3);
-    lab.sh("node1", "mosctl policy set keep_memory_ms=0").ok();
+    lab.set("keep_memory_ms=0");
     let running =
         start(&lab, "wait('0'); a = os.urandom(36 << 20); wait('1'); b = os.urandom(36 << 20); wait('2')");
     go_on(&lab, "0");
@@ -108,8 +97,7 @@ for _ in range(5): assert os.wait()[1] == 0
         told["predicted_bytes"].as_u64().expect("a number") >> 20
     };
     wait_until("the workers", || lab.processes("node1").len() == 6);
-    let copies = lab.sh("node1", "migrate --stop job:away node2");
-    assert!(copies.stderr.contains("MiB are free there"), "{}{}", copies.stdout, copies.stderr);
+    lab.sh("node1", "migrate --stop job:away node2").complains("MiB are free there");
     for to in ["node2", "node3", "node1"] {
         // The node where the job is tells its figures once a second.
         wait_until("common pages to count once", || (48..100).contains(&mib()));
@@ -172,6 +160,5 @@ fn a_guest_keeps_its_room_while_it_arrives() {
     }
     let _moving = lab.start("node1", "migrate job:large node3");
     lab.until("node3", "pgrep -f '[s]hepherd host'");
-    let second = lab.sh("node2", "migrate job:large node3");
-    assert!(second.stderr.contains("MiB are free there"), "{}{}", second.stdout, second.stderr);
+    lab.sh("node2", "migrate job:large node3").complains("MiB are free there");
 }

@@ -67,8 +67,7 @@ fn nobody_at_home_writes_to_a_segment_before_its_contents_are_there() {
     }
     lab.sh("node1", "migrate --dry-run job:away home").ok();
     assert_eq!([0, 1, 2].map(|id| seen_at_home(&lab, id)), ["EACCES"; 3]);
-    let refused = lab.sh("node1", "mosctl checkpoint job:away").stderr;
-    assert!(refused.contains("is saved only at home"), "{refused}");
+    lab.sh("node1", "mosctl checkpoint job:away").complains("is saved only at home");
     go_on(&lab, "0");
     assert_eq!(
         wait_for("a free segment", || Some(seen_at_home(&lab, 1)).filter(|it| it != "EACCES")),

@@ -3,7 +3,7 @@
 
 use std::fs;
 use std::time::Duration;
-use systest::lab::{Lab, wait_for, wait_until};
+use systest::lab::{Lab, Running, report, wait_for, wait_until};
 
 /// Waits until home's daemon knows all processes of the job.
 fn await_processes(lab: &Lab, job: &str, count: usize) {
@@ -18,7 +18,7 @@ const SHARERS: &str = include_str!("../../../programs/memory/shared_memory/share
 
 /// Moves the sharers about. Before each move there is a dry run, after which everything must be as it was.
 fn moved(as_user: bool) {
-    let lab = Lab::still(3, &[]);
+    let lab = still_lab!(3);
     lab.put("jobs/script", SHARERS);
     let command = "cd /srv/jobs && mosrun -J sharers python3 script";
     let command = match as_user {
@@ -33,21 +33,18 @@ fn moved(as_user: bool) {
         lab.migrate("sharers", to);
         std::thread::sleep(Duration::from_millis(200));
     }
-    lab.migrate("sharers", "home");
-    lab.migrate("sharers", "node3");
+    lab.migrate_along("sharers", ["home", "node3"]);
     lab.put("jobs/stop", b"");
     assert_eq!(running.end().ok(), "as it should be\n");
 }
 
 #[test]
 fn memory_shared_by_a_subtree_stays_one() {
-    require_labs!();
     moved(false);
 }
 
 #[test]
 fn memory_shared_by_a_users_subtree_stays_one() {
-    require_labs!();
     moved(true);
 }
 
@@ -71,8 +68,8 @@ fn what_a_family_writes_while_it_moves_arrives_whole() {
             let ran = lab.sh("node1", &format!("migrate --json job:writers {to}"));
             (ran.status == 0).then_some(ran.stdout)
         });
-        let said: serde_json::Value = serde_json::from_str(&said).expect("JSON");
-        let rounds = said[0]["round_list"].as_array().unwrap_or_else(|| panic!("no rounds: {said}"));
+        let said = report(&said);
+        let rounds = said["round_list"].as_array().unwrap_or_else(|| panic!("no rounds: {said}"));
         // The children sit out the first round, and the last one is in the freeze.
         let first: u64 =
             rounds[..rounds.len() - 1].iter().take(2).filter_map(|round| round["pages"].as_u64()).sum();
@@ -88,7 +85,7 @@ fn what_a_family_writes_while_it_moves_arrives_whole() {
 const MUCH: &str = include_str!("../../../programs/memory/shared_memory/much.py");
 
 /// A lab with a link so slow that a move takes seconds, and the two processes on node 1.
-fn with_much() -> (Lab, systest::lab::Running) {
+fn with_much() -> (Lab, Running) {
     let lab = Lab::still(3, &["--bandwidth", "400mbit"]);
     lab.put("jobs/script", MUCH);
     let running = lab.start("node1", "cd /srv/jobs && mosrun -J much python3 script 80; echo $?");
@@ -98,7 +95,7 @@ fn with_much() -> (Lab, systest::lab::Running) {
     (lab, running)
 }
 
-fn stop_well(lab: &Lab, running: systest::lab::Running) {
+fn stop_well(lab: &Lab, running: Running) {
     lab.put("jobs/stop", b"");
     assert_eq!(running.end().ok(), "True 0 True\n0\n");
 }
@@ -110,14 +107,13 @@ fn homes_shepherd_is_killed_while_shared_memory_moves() {
     let root = lab.await_job("node1", "much");
     // 160 MiB at 400 Mbit/s take more than three seconds.
     let moving = lab.begin_move("much", "node2", 32);
-    lab.sh("node1", &format!("pkill -9 -f '[s]hepherd home.*--pid {root} '")).ok();
+    lab.kill_home_shepherd(root);
     assert_ne!(moving.end().status, 0);
     wait_until("them to run on", || {
         let status = lab.sh("node1", &format!("cat /proc/{root}/status")).stdout;
         status.contains("TracerPid:\t0\n")
     });
-    lab.migrate("much", "node2");
-    lab.migrate("much", "home");
+    lab.migrate_along("much", ["node2", "home"]);
     stop_well(&lab, running);
 }
 
@@ -126,7 +122,7 @@ fn the_host_is_lost_while_shared_memory_moves() {
     require_labs!();
     let (lab, running) = with_much();
     let moving = lab.begin_move("much", "node2", 32);
-    lab.sh("node2", "pkill -9 -f '[s]hepherd host'").ok();
+    lab.kill_host_shepherds("node2");
     assert_ne!(moving.end().status, 0);
     lab.migrate("much", "node3");
     stop_well(&lab, running);
@@ -144,9 +140,7 @@ fn a_home_coming_of_shared_memory_takes_too_long() {
     let ran = lab.sh("node1", "migrate --timeout 1s job:much home");
     assert_ne!(ran.status, 0, "{}", ran.stdout);
     assert_eq!(lab.place("much"), "node2");
-    lab.migrate("much", "node3");
-    lab.migrate("much", "home");
-    lab.migrate("much", "node2");
+    lab.migrate_along("much", ["node3", "home", "node2"]);
     stop_well(&lab, running);
 }
 

@@ -2,16 +2,11 @@
 
 use super::browser::{self, Browser};
 use super::large::Large;
-use super::{ADDRESS, arrives, card, lab_with_page, start};
+use super::{ADDRESS, arrives, card, lab_with_page, log_in, start};
 use serde_json::json;
 use std::time::{Duration, Instant};
 use systest::lab::{Lab, wait_for, wait_until};
 use web::{LIFETIMES, Lifetimes};
-
-fn log_in(lab: &Lab, browser: &mut Browser) {
-    browser.open(lab.sh("node1", "mosctl web").ok().trim());
-    browser.until_text("#user", "root");
-}
 
 /// A field of each of a user's processes, as `mosps` lists them.
 fn of_processes(lab: &Lab, user: &str, field: &str) -> Vec<String> {

@@ -1,12 +1,11 @@
 //! Tests groups and sessions whose leaders end, as those of daemons, of `timeout`, and of pipelines in a shell.
 
 use crate::steps::{await_step, go_on, start, tour, toured};
-use systest::lab::Lab;
 use systest::setting;
 
 /// Moves the job of `leaders.py` to each node, and has it take the steps there. `first` is done at home.
 fn leaders(first: &str, stops: &[(&str, &str)]) {
-    let lab = Lab::still(3, &[]);
+    let lab = still_lab!(3);
     let (nodes, steps): (Vec<&str>, Vec<&str>) = stops.iter().copied().unzip();
     let steps = [&steps[..], &["end"]].concat();
     let program = format!(
@@ -23,13 +22,11 @@ fn leaders(first: &str, stops: &[(&str, &str)]) {
 
 #[test]
 fn groups_and_sessions_come_home_without_their_leaders() {
-    require_labs!();
     leaders("", &[("node2", "make"), ("node1", "check"), ("node3", "check")]);
 }
 
 #[test]
 fn groups_and_sessions_go_on_to_another_host_without_their_leaders() {
-    require_labs!();
     leaders(
         "os.setsid()",
         &[("node2", "make"), ("node3", "check rest"), ("node2", "check"), ("node1", "check")],
@@ -81,8 +78,7 @@ fn a_child_stays_out_of_the_session_that_its_parent_begins() {
     let running = start(&lab, OLDER_CHILD);
     tour(&lab, &["node2"]);
     await_step(&lab, "leader");
-    lab.migrate("away", "node3");
-    lab.migrate("away", "node1");
+    lab.migrate_along("away", ["node3", "node1"]);
     ["leader", "child"].into_iter().for_each(|step| go_on(&lab, step));
     running.end().ok();
 }

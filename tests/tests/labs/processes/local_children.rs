@@ -14,8 +14,14 @@ fn start_away(lab: &Lab, shell: &str, text: &str) -> Running {
     running
 }
 
-fn is_away(lab: &Lab) -> bool {
-    lab.job("node1", "away").is_some_and(|job| job["node"] == "node2")
+#[track_caller]
+fn expect_away(lab: &Lab) {
+    assert_eq!(lab.place("away"), "node2", "it came home");
+}
+
+/// Waits until a file in `/srv/jobs` has a number, and returns that.
+fn await_number(lab: &Lab, name: &str) -> i32 {
+    wait_for(name, || fs::read_to_string(lab.srv("node1", "jobs").join(name)).ok()?.trim().parse().ok())
 }
 
 #[test]
@@ -32,10 +38,9 @@ python3 -c 'import subprocess; print(subprocess.run([\"sort\", \"-r\"], input=b\
 touch made; until [ -e seen ]; do sleep 0.05; done
 ";
     let running = start_away(&lab, "bash", text);
-    let seen = lab.srv("node1", "jobs/seen");
     lab.await_file("jobs/made");
-    assert!(is_away(&lab), "it came home: {:?}", lab.job("node1", "away"));
-    fs::write(seen, b"").expect("written");
+    expect_away(&lab);
+    lab.put("jobs/seen", b"");
     let letters =
         |i: usize| i.to_string().bytes().map(|digit| char::from(digit - b'0' + b'a')).collect::<String>();
     let wanted: String = (0..40).map(|i| letters(i) + "\n").collect();
@@ -51,10 +56,8 @@ fn a_process_from_home_runs_another_program_where_it_is() {
     lab.put("jobs/second", second);
     let running =
         start_away(&lab, "sh", "exec 3<script; cd /; umask 027; exec bash /srv/jobs/second $$; exit 9");
-    let pid = wait_for("the second program", || {
-        fs::read_to_string(lab.srv("node1", "jobs/pid")).ok()?.trim().parse::<i32>().ok()
-    });
-    assert!(is_away(&lab), "it came home: {:?}", lab.job("node1", "away"));
+    let pid = await_number(&lab, "pid");
+    expect_away(&lab);
     assert_eq!(lab.job("node1", "away").expect("it runs")["pid"], pid);
     for to in ["node3", "home", "node2", "node3"] {
         lab.migrate("away", to);
@@ -78,7 +81,7 @@ fn pairs_of_sockets_go_along() {
     for (name, to) in [("first", "node2"), ("second", "home"), ("third", "node2"), ("fourth", "node3")] {
         steps::await_step(&lab, name);
         if name == "second" {
-            assert!(is_away(&lab), "it came home: {:?}", lab.job("node1", "away"));
+            expect_away(&lab);
         }
         lab.migrate("away", to);
         steps::go_on(&lab, name);
@@ -103,10 +106,8 @@ fn files_are_locked_at_home() {
     // The same at home, at the same time.
     lab.sh("node1", "cd /srv/jobs && exec python3 locks.py").ok();
     lab.await_file("jobs/holds");
-    wait_for("all to have counted", || {
-        (fs::read_to_string(lab.srv("node1", "jobs/count")).ok()? == "180").then_some(())
-    });
-    assert!(is_away(&lab), "it came home: {:?}", lab.job("node1", "away"));
+    wait_until("all to have counted", || await_number(&lab, "count") == 180);
+    expect_away(&lab);
     let taken = |code| {
         assert_eq!(lab.sh("node1", "flock -n /srv/jobs/held true").status, code);
         let own = "python3 -c \"import fcntl; fcntl.lockf(open('/srv/jobs/mine', 'w'), 6, 1, 14)\"";
@@ -132,14 +133,12 @@ fn files_are_locked_at_home() {
 fn a_child_that_stays_is_seen_and_reached_at_home() {
     let lab = still_lab!(3);
     let running = start_away(&lab, "sh", "sleep 1000 & echo $! > child; wait $!; echo ended $?");
-    let child = wait_for("the child's number", || {
-        fs::read_to_string(lab.srv("node1", "jobs/child")).ok()?.trim().parse::<i32>().ok()
-    });
+    let child = await_number(&lab, "child");
     let shown = || lab.sh("node1", &format!("ps -o ppid= -p {child}")).stdout;
     wait_until("the child to be shown at home", || !shown().trim().is_empty());
     let parent = lab.job("node1", "away").expect("it runs")["pid"].to_string();
     assert_eq!(shown().trim(), parent);
-    assert!(is_away(&lab));
+    expect_away(&lab);
     lab.sh("node1", &format!("kill -TERM {child}")).ok();
     assert_eq!(running.end().ok(), "ended 143\nstatus 0\n");
 }
@@ -158,7 +157,8 @@ fn the_end_of_a_child_gives_no_deputies_to_short_programs() {
     let seen = lab.sh("node1", &format!("for n in $(seq 30); do {count}; sleep 0.05; done")).ok();
     // The three loops have deputies. So has a program that takes a second on a busy machine.
     let with_more = seen.lines().filter(|count| *count != "3").count();
-    assert!(with_more < 15 && is_away(&lab), "children at home: {seen:?}");
+    assert!(with_more < 15, "children at home: {seen:?}");
+    expect_away(&lab);
     lab.put("jobs/stop", b"");
     assert_eq!(running.end().ok(), "status 0\n");
 }
@@ -169,8 +169,7 @@ fn a_child_outlives_a_job_that_is_away() {
     let text = "(sleep 2; grep PPid: /proc/self/status > orphan.new; mv orphan.new orphan) & exit 3";
     let running = start_away(&lab, "sh", text);
     assert_eq!(running.end().ok(), "status 3\n");
-    let orphan = lab.srv("node1", "jobs/orphan");
-    wait_until("the orphan's work", || orphan.exists());
+    lab.await_file("jobs/orphan");
     lab.await_gone(&["node1", "node2"], "migd shepherd");
 }
 
@@ -214,9 +213,7 @@ fn limits_and_groups_of_a_child_come_home() {
     lab.put("jobs/go", b"");
     lab.await_file("jobs/stands");
 
-    for to in ["node3", "home", "node2", "home"] {
-        lab.migrate("away", to);
-    }
+    lab.migrate_along("away", ["node3", "home", "node2", "home"]);
     lab.put("jobs/moved", b"");
     assert_eq!(running.end().ok(), "(1234, 5678) True True b'in the pipe' True\n");
 }

@@ -52,8 +52,7 @@ fn their_files_can_be_replaced_but_not_overwritten() {
     let lab = still_lab!(3);
     let running = started_away(&lab, "./own large.py; :", LARGE);
     lab.until("node1", "test $(readlink /proc/$(pgrep -xf './own large.py')/exe) = /srv/jobs/own");
-    let refused = lab.sh("node1", "cp /bin/true /srv/jobs/own");
-    assert!(refused.stderr.contains("Text file busy"), "{refused:?}");
+    lab.sh("node1", "cp /bin/true /srv/jobs/own").complains("Text file busy");
     lab.sh("node1", "install /bin/true /srv/jobs/own").ok();
     expect_at(&lab, "end", "node2");
     for to in ["node3", "home"] {
@@ -73,10 +72,8 @@ fn one_that_begins_during_the_way_home_is_the_program_there() {
         "./own large.py; :",
         &format!("memory = os.urandom(40 << 20); wait('end'); {next}"),
     );
-    let moving = lab.start(
-        "node1",
-        "mosctl policy set migration_bandwidth=10000000 && migrate --no-post-copy job:away home",
-    );
+    lab.set("migration_bandwidth=10000000");
+    let moving = lab.start("node1", "migrate --no-post-copy job:away home");
     lab.until("node1", "test $(ps -o rss= -C own) -gt 4000");
     go_on(&lab, "end");
     moving.end().ok();

@@ -1,7 +1,6 @@
 //! Tests what `ps`, `pkill`, `renice` and their like at home see and reach of processes that were born away.
 
 use crate::steps::{await_step, expect_at, go_on, move_at, pass_at, start, tour};
-use systest::lab::wait_until;
 
 const CHILDREN: &str = include_str!("../../../programs/processes/seen_at_home/children.py");
 
@@ -152,8 +151,7 @@ os.wait()
     tour(&lab, &["node2"]);
     await_step(&lab, "spawned");
     lab.sh("node1", &format!("kill -USR1 {pid}")).ok();
-    let is_pending = || lab.sh("node2", "grep -q 'ShdPnd.*200$' /proc/[0-9]*/status").status == 0;
-    wait_until("the signal", is_pending);
+    lab.until("node2", "grep -q 'ShdPnd.*200$' /proc/[0-9]*/status");
     lab.sh("node1", ": >/srv/jobs/fifo").ok();
     assert_eq!(running.end().ok(), "signalled\n");
 }

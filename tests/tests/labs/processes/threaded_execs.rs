@@ -1,7 +1,6 @@
 //! An exec kills the other threads of its process, waits for their ends, and keeps each tracer out meanwhile.
 //! `STORM_MOVES` sets the number of moves and dumps.
 
-use std::fs;
 use systest::lab::wait_until;
 use systest::setting;
 
@@ -13,7 +12,7 @@ fn an_exec_ends_threads_that_wait_for_home_or_for_a_tracer() {
     lab.sh("node1", "cd /srv && cc -w -pthread execs.c -o execs && mkfifo empty full lonely").ok();
     let mut job = lab.start("node1", "cd /srv && mosrun -J execs ./execs 0 </dev/null");
     let pid = lab.await_job("node1", "execs");
-    let turns = || fs::metadata(lab.srv("node1", "turns")).map_or(0, |file| file.len());
+    let turns = || lab.length("turns");
     let manners = ["", "--stop", "--post-copy"].iter().cycle();
     let tour = ["node2", "home", "node3", "node2", "home"].iter().cycle().zip(manners);
     let dumps = std::iter::repeat_n(format!("migckpt dump {pid} --leave-running --to /srv/image"), moves);

@@ -42,8 +42,7 @@ fn a_family_that_changes_just_before_its_freeze_moves_all_the_same() {
         let running = start(&lab, kind, &format!("python3 script {kind}"), PROGRAM, 3);
         let before = second_attempts();
         wait_until("a second attempt", || {
-            lab.migrate(kind, "node2");
-            lab.migrate(kind, "home");
+            lab.migrate_along(kind, ["node2", "home"]);
             second_attempts() > before
         });
         lab.put(&format!("jobs/{kind}"), b"");
@@ -66,9 +65,7 @@ print('right')
 ";
     let lab = still_lab!(2);
     let running = start(&lab, "runs", "python3 script", PROGRAM, 3);
-    for node in ["node2", "home"].repeat(20) {
-        lab.migrate("runs", node);
-    }
+    lab.migrate_along("runs", ["node2", "home"].repeat(20));
     lab.sh("node1", "touch /srv/jobs/end").ok();
     assert_eq!(running.end().ok(), "right\n");
 }
@@ -82,10 +79,7 @@ fn children_that_compute_go_out_and_come_home() {
     lab.migrate("tree", "node2");
     let there = processes(&lab, "tree");
     assert!(there.len() == 4 && there.iter().all(|p| p["node"] == "node2"), "{there:#?}");
-    lab.migrate("tree", "node3");
-    lab.migrate("tree", "home");
-    lab.migrate("tree", "node3");
-    lab.migrate("tree", "home");
+    lab.migrate_along("tree", ["node3", "home", "node3", "home"]);
     assert!(processes(&lab, "tree").iter().all(|p| p["node"] == "node1"));
     lab.sh("node1", "touch /srv/jobs/end").ok();
     assert_eq!(running.end().ok(), plain);
@@ -101,9 +95,7 @@ fn a_family_with_one_of_everything() {
     let lab = still_lab!(3);
     let running = start(&lab, "family", "python3 script", FAMILY, 8);
     lab.await_file("jobs/ready");
-    for to in ["node2", "node3", "home", "node3", "home", "node2"] {
-        lab.migrate("family", to);
-    }
+    lab.migrate_along("family", ["node2", "node3", "home", "node3", "home", "node2"]);
     // Away, the processes look at each other, end, and are waited for. For a `kill` they come home.
     lab.put("jobs/restored", b"");
     assert_eq!(running.end().ok(), "as it was\n");
@@ -139,8 +131,7 @@ fn a_new_daemon_knows_where_a_child_runs_that_was_born_away() {
     lab.sh("node1", "touch /srv/jobs/go").ok();
     let child = || processes(&lab, "born").into_iter().find(|one| one["command"] == "sleep 1000");
     let pid = &wait_for("the child's deputy", child)["pid"];
-    let is_saved = || lab.sh("node1", &format!("grep -qrw {pid} /run/mos/state/running")).status == 0;
-    wait_until("the daemon's note of it", is_saved);
+    lab.until("node1", &format!("grep -qrw {pid} /run/mos/state/running"));
     lab.verb("restart", &["--daemon", "node1"]).ok();
     let away =
         || processes(&lab, "born").into_iter().find(|one| one["pid"] == *pid && one["node"] == "node2");
@@ -260,7 +251,7 @@ fn homes_shepherd_is_killed_in_the_middle_of_a_move() {
     let root = pids(&lab, "mid")[0];
     // 180 MiB at 400 Mbit/s take some seconds.
     let moving = lab.begin_move("mid", "node2", 32);
-    lab.sh("node1", &format!("pkill -9 -f '[s]hepherd home.*--pid {root} '")).ok();
+    lab.kill_home_shepherd(root);
     assert_ne!(moving.end().status, 0);
     wait_until("all of them to run on", || {
         let runs = |pid: &i64| {
@@ -270,8 +261,7 @@ fn homes_shepherd_is_killed_in_the_middle_of_a_move() {
         pids(&lab, "mid").iter().all(runs)
     });
     assert_eq!(pids(&lab, "mid").len(), 4);
-    lab.migrate("mid", "node2");
-    lab.migrate("mid", "home");
+    lab.migrate_along("mid", ["node2", "home"]);
     lab.sh("node1", "touch /srv/jobs/end").ok();
     assert_eq!(running.end().ok(), "0 0\n1 256\n2 512\n");
 }
@@ -281,7 +271,7 @@ fn the_host_is_lost_with_a_subtree() {
     let lab = still_lab!(2);
     let running = start(&lab, "lost", "python3 script 1; echo $?", WAITING, 4);
     lab.migrate("lost", "node2");
-    lab.sh("node2", "pkill -9 -f '[s]hepherd host'").ok();
+    lab.kill_host_shepherds("node2");
     // No process is left on either side, and nobody waits for one.
     assert_eq!(running.end().ok(), "121\n");
     ["python3 script", "migd shepherd"].iter().for_each(|words| lab.await_gone(&["node1", "node2"], words));
@@ -342,8 +332,7 @@ fn a_job_of_too_many_processes_is_refused_before_it_is_frozen() {
     lab.until("node1", "grep State:.S /proc/$(pgrep -nx perl)/status");
     let switches = || lab.sh("node1", "grep ctxt /proc/$(pgrep -nx perl)/status").ok();
     let before = switches();
-    let refused = lab.sh("node1", "migrate job:many node2");
-    assert!(refused.status == 4 && refused.stderr.contains("more than 4096"), "{refused:?}");
+    lab.sh("node1", "migrate job:many node2").fails(4, "more than 4096");
     assert_eq!(switches(), before, "a child was woken");
     lab.sh("node1", "touch /srv/jobs/end").ok();
     assert_eq!(running.end().ok(), "4096\n");

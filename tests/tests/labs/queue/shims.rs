@@ -7,6 +7,7 @@ use systest::pty::Terminal;
 
 #[track_caller]
 fn replay(transcript: &str) {
+    require_labs!();
     let lab = cluster(&[]);
     replay_as(&lab, &lab.user(), transcript);
 }
@@ -25,7 +26,6 @@ fn replay_as(lab: &Lab, user: &str, transcript: &str) {
 
 #[test]
 fn slurms_commands_answer_as_slurm_does() {
-    require_labs!();
     replay(include_str!("../../../programs/queue/shims/slurm.txt"));
 }
 
@@ -37,13 +37,11 @@ fn slurms_records_and_variables_have_all_fields() {
 
 #[test]
 fn grid_engines_commands_answer_as_grid_engine_does() {
-    require_labs!();
     replay(include_str!("../../../programs/queue/shims/grid-engine.txt"));
 }
 
 #[test]
 fn scripts_run_as_users_save_them() {
-    require_labs!();
     replay(include_str!("../../../programs/queue/shims/scripts.txt"));
 }
 

@@ -25,7 +25,7 @@ impl Site {
         let shared = tempfile::Builder::new().prefix("shelf").tempdir_in("/var/tmp").expect("a folder");
         fs::set_permissions(shared.path(), fs::Permissions::from_mode(0o777)).expect("its mode");
         let lab = Lab::up(3);
-        lab.sh("node1", "mosctl policy set balance=off").ok();
+        lab.set("balance=off");
         Site { lab, shared, server: None }
     }
 
@@ -48,7 +48,7 @@ impl Site {
         site.server = Some(site.lab.start("node3", &serve));
         let make =
             "import urllib.request as r; r.urlopen(r.Request('http://127.0.0.1:9000/jobs', method='PUT'))";
-        wait_until("the bucket", || site.lab.sh("node3", &format!("python3 -c \"{make}\"")).status == 0);
+        site.lab.until("node3", &format!("python3 -c \"{make}\""));
         Some(site)
     }
 
@@ -127,12 +127,9 @@ fn a_bucket_has_the_newest_checkpoints_and_another_node_goes_on_from_it() {
     require_labs!();
     let Some(site) = Site::with_bucket() else { return };
     let refused = site.sh("node1", "mosrun -A 1s -C s3://missing/x touch ran; unset AWS_ACCESS_KEY_ID; mosrun -A 1s -C s3://jobs touch ran");
-    assert!(
-        refused.stderr.contains("NoSuchBucket") && refused.stderr.contains("set AWS_ACCESS_KEY_ID"),
-        "{}",
-        refused.stderr
-    );
-    assert!(refused.status == 125 && !site.shared.path().join("ran").exists());
+    refused.fails(125, "NoSuchBucket");
+    refused.complains("set AWS_ACCESS_KEY_ID");
+    assert!(!site.shared.path().join("ran").exists());
 
     let job =
         site.start("node1", &format!("mosrun -J count -A 1s -N 2 -C s3://jobs/a/b {COUNTER} 2000000 >count"));

@@ -20,7 +20,7 @@ fn a_parent_hears_of_each_kill_and_of_nothing_else() {
     lab.put("parent.c", include_str!("../../../programs/recovery/casualties/casualties.c"));
     lab.sh("node1", "cd /srv && cc -pthread parent.c -o parent && cp /bin/sleep casualty").ok();
     let mut job = lab.start("node1", "cd /srv; mosrun -J parent ./parent >said 2>&1");
-    let said = || fs::read_to_string(lab.srv("node1", "said")).expect("its output");
+    let said = || lab.read("said");
     lab.await_file("begun");
     let killers = NODES.map(|node| lab.start(node, KILLER));
     let manners = ["", "--stop", "--post-copy"].iter().cycle();
@@ -62,7 +62,7 @@ fn late_pages_that_die_with_a_process_end_only_that_one() {
         move_at(&lab, "0", "node1", from);
         expect_at(&lab, "1", from);
         lab.until("node1", "pgrep -x casualty");
-        lab.sh("node1", "mosctl policy set migration_bandwidth=3000000").ok();
+        lab.set("migration_bandwidth=3000000");
         let moving = lab.start("node1", &format!("migrate --post-copy job:away {to}"));
         let runs =
             "cd /proc/$(pgrep -x casualty) && grep -q '^TracerPid:.0' status && grep '^SigBlk:.0*$' status";
@@ -83,7 +83,7 @@ fn a_deputy_keeps_its_command_line_when_a_way_home_is_given_up() {
     let running = start(&lab, r#"wait("0"); memory = os.urandom(20 << 20); wait("1")"#);
     crate::steps::tour(&lab, &["node2"]);
     expect_at(&lab, "1", "node2");
-    lab.sh("node1", "mosctl policy set migration_bandwidth=1000000").ok();
+    lab.set("migration_bandwidth=1000000");
     assert_ne!(lab.sh("node1", "migrate --no-post-copy --timeout 1s job:away home").status, 0);
     lab.sh("node1", "pgrep -fx '/usr/bin/python3 job.py'").ok();
     go_on(&lab, "1");

@@ -48,8 +48,7 @@ fn a_job_at_home_gets_small_checkpoints_and_goes_on_from_one() {
         (oldest["number"] != 1 && is_small).then_some(())
     });
     assert!(as_user(&lab, "mosctl checkpoint job:w --to d").ok().contains("/srv/w/d/w-node1-"));
-    let refused = as_user(&lab, "mosctl checkpoint job:w --to /etc/d");
-    assert!(refused.status == 1 && refused.stderr.contains("Permission denied"), "{}", refused.stderr);
+    as_user(&lab, "mosctl checkpoint job:w --to /etc/d").fails(1, "Permission denied");
     let wanted = worker::end(&lab, 16, 60);
     job.end().ok();
     assert_eq!(as_user(&lab, "cat out err; find c d ! -user $(id -u) -o -perm /077").ok(), wanted);
@@ -300,8 +299,7 @@ fn a_large_database_is_set_back_by_a_reflink_or_named() {
     }
     assert_eq!(count_again(&lab, "delete 20000000", "node1").ok(), "20 210 ok\n");
     lab.sh("node1", &format!("mount -t tmpfs none /srv/w && chown {} /srv/w", lab.user())).ok();
-    let ran = count_again(&lab, "delete 20000000", "node1");
-    assert!(ran.status == 4 && ran.stderr.contains("the file /srv/w/db, which it writes"), "{}", ran.stderr);
+    count_again(&lab, "delete 20000000", "node1").fails(4, "the file /srv/w/db, which it writes");
 }
 
 /// Changes files in every way, and lists them before and after. It waits before the changes until there is a file `go`, and
@@ -341,11 +339,7 @@ fn a_build_starts_again_whatever_it_has_removed_linked_and_locked_since() {
     lab.verb("kill", &["node2"]).ok();
     as_user(&lab, "touch end").ok();
     let ran = job.end();
-    assert!(
-        ran.status == 0 && ran.stderr.contains("goes on") && !ran.stderr.contains("note:"),
-        "{}",
-        ran.stderr
-    );
+    assert!(ran.status == 0 && ran.stderr.contains("goes on") && !ran.stderr.contains("note:"), "{ran:?}");
     assert_eq!(as_user(&lab, "cat out").ok(), "library\nprogram\n");
 }
 
@@ -416,8 +410,7 @@ fn a_job_that_was_killed_away_goes_on_by_hand_with_its_files_but_one_that_runs_k
     lab.migrate("m", "node2");
     as_user(&lab, "mosctl checkpoint job:m && mosctl checkpoint job:m --to elsewhere && touch go").ok();
     lab.await_file("w/new");
-    let refused = as_user(&lab, "mosrun -R c");
-    assert!(refused.status == 4 && refused.stderr.contains("the job still runs"), "{refused:?}");
+    as_user(&lab, "mosrun -R c").fails(4, "the job still runs");
     as_user(&lab, &format!("test -e b && kill -9 {pid}")).ok();
     assert_eq!(job.end().status, 137);
     assert_eq!(as_user(&lab, "touch end; mosrun -R c && cat b").ok(), "kept\nold\n");
@@ -439,8 +432,7 @@ fn a_log_that_was_opened_after_the_checkpoint_is_not_written_twice_when_home_die
     std::thread::sleep(std::time::Duration::from_secs(4));
     lab.verb("kill", &["node1"]).ok();
     lab.verb("restart", &["node1"]).ok();
-    let refused = as_user(&lab, "timeout 180 mosrun -R c");
-    assert!(refused.status == 4 && refused.stderr.contains("w/log: the job has changed it"), "{refused:?}");
+    as_user(&lab, "timeout 180 mosrun -R c").fails(4, "w/log: the job has changed it");
 }
 
 #[test]

@@ -156,8 +156,7 @@ fn a_move_is_called_off() {
     // At this rate, 64 MiB that cannot be compressed take half a minute.
     let lab = still_lab!(2, "--bandwidth", "16mbit");
     let job = lab.start_job("c", "exec mosrun -J c moslab __victim 64 random --tick 2000 > /srv/out");
-    let says = |word: &str| fs::read_to_string(lab.srv("node1", "out")).is_ok_and(|said| said.contains(word));
-    wait_until("the victim to be at work", || says("ready"));
+    lab.await_text("out", "ready");
     let moving = lab.begin_move("c", "node2 --no-post-copy", 1);
     lab.sh("node1", "pkill -INT -x migrate").ok();
     let interrupted = moving.end();
@@ -172,7 +171,7 @@ fn a_move_is_called_off() {
     assert!(moved.stdout.contains("it runs there"), "{}", moved.stdout);
     lab.sh("node1", "pkill -TERM -f '[_]_victim'").ok();
     assert_eq!(job.end().status, 0);
-    assert!(says("\"wrong\":null"), "a page is not what it was");
+    assert!(lab.read("out").contains("\"wrong\":null"), "a page is not what it was");
 }
 
 #[test]
@@ -204,7 +203,7 @@ fn a_guest_that_holds_a_folder_ends_with_its_shepherd() {
     std::thread::sleep(Duration::from_secs(12));
     lab.sh("node1", "touch /srv/names/new; pkill -STOP -f '[s]hepherd home'").ok();
     std::thread::sleep(Duration::from_millis(200));
-    lab.sh("node2", "pkill -KILL -f '[s]hepherd host'").ok();
+    lab.kill_host_shepherds("node2");
     lab.await_gone(&["node2"], "looks.py");
     lab.sh("node1", "pkill -CONT -f '[s]hepherd home'").ok();
 }
@@ -213,12 +212,8 @@ fn a_guest_that_holds_a_folder_ends_with_its_shepherd() {
 fn a_node_that_was_cut_off_does_not_take_others_down() {
     let lab = lab!(4);
     let downs = |node| -> Vec<String> {
-        lab.verb("logs", &[node])
-            .ok()
-            .lines()
-            .filter(|line| line.contains(": down node="))
-            .map(Into::into)
-            .collect()
+        let log = lab.verb("logs", &[node]).ok();
+        log.lines().filter(|line| line.contains(": down node=")).map(Into::into).collect()
     };
     lab.verb("partition", &["node2"]).ok();
     // The verdicts of node2 are due just after the link is back.

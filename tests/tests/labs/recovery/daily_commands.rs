@@ -2,9 +2,9 @@
 
 use systest::lab::Lab;
 
-fn run(lab: &Lab, node: &str, script: &str) -> String {
+fn run(lab: &Lab, script: &str) -> String {
     lab.put("script", format!("cd /srv/w\n{script}"));
-    lab.sh(node, "mkdir -p /srv/w; timeout 120 bash /srv/script </dev/null").ok()
+    lab.sh("node1", "mkdir -p /srv/w; timeout 120 bash /srv/script </dev/null").ok()
 }
 
 #[test]
@@ -12,7 +12,7 @@ fn a_short_command_runs_on_the_named_node_or_not_at_all() {
     let lab = still_lab!(3);
     let script = r#"mosrun -J a --on node2 true; mosrun -J b -j 'node[3]' true
         mosctl drain node2 >/dev/null; mosrun --on node2 touch ran 2>/dev/null; echo $?; ls"#;
-    assert_eq!(run(&lab, "node1", script), "125\n");
+    assert_eq!(run(&lab, script), "125\n");
     for (job, node) in [("a", "node2"), ("b", "node3")] {
         lab.until("node1", &format!("mosctl jobs {job} --json | grep {node}"));
     }
@@ -41,8 +41,7 @@ fn jobs_of_a_crashed_home_are_lost_and_keep_their_numbers() {
     lab.verb("kill", &["node1"]).ok();
     lab.verb("restart", &["node1"]).ok();
     lab.await_up("node1", 1);
-    let listed = lab.sh("node1", "mosrun -J after true; mosctl jobs --json").ok();
-    let listed: serde_json::Value = serde_json::from_str(&listed).expect("JSON");
+    let listed = lab.json("node1", "mosrun -J after true; mosctl jobs --json");
     let [before, after] = &listed.get("jobs").unwrap_or(&listed).as_array().expect("a list")[..] else {
         panic!("{listed}")
     };
@@ -71,7 +70,7 @@ fn a_restore_is_refused_while_the_job_runs_and_takes_its_changes_at_home_back() 
         touch ../go; until [ -e made ]; do sleep 0.02; done
         mosrun -R c 2>&1 | grep -c 'still runs'
         kill -9 $!; wait; touch ../end; mosrun -R c || exit; cat results out"#;
-    assert_eq!(run(&lab, "node1", script), "1\n0\n1\n");
+    assert_eq!(run(&lab, script), "1\n0\n1\n");
 }
 
 #[test]
@@ -85,7 +84,7 @@ fn a_restore_names_what_it_cannot_put_back_and_the_flag() {
         kill -9 $!; wait; touch ../end
         for command in 'mosctl checkpoints verify' 'mosrun -R'; do $command c 2>&1 | grep -o 'data/input\|--changed-files' | wc -l; done
         mosrun -R c --changed-files; echo $?"#;
-    assert_eq!(run(&lab, "node1", script), "2\n2\n0\n");
+    assert_eq!(run(&lab, script), "2\n2\n0\n");
 }
 
 #[test]

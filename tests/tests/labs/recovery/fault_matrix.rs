@@ -103,7 +103,7 @@ impl Fault {
         match self {
             Fault::HostKilled => drop(lab.verb("kill", &["node2"]).ok()),
             Fault::HostSilent => drop(lab.verb("partition", &["node2"]).ok()),
-            Fault::HostShepherdKilled => drop(lab.sh("node2", "pkill -9 -f '[s]hepherd host'").ok()),
+            Fault::HostShepherdKilled => lab.kill_host_shepherds("node2"),
             Fault::OutOfMemory => limit.expect("a control group for memory").exhaust(),
             Fault::Cut(seconds) => cut(seconds as f64),
             Fault::Flapping => [0.3, 1.2, 2.5, 0.1, 3.1, 0.7].into_iter().for_each(cut),

@@ -13,7 +13,7 @@ fn slow_lab() -> Lab {
     let lab = Lab::still(3, &["--bandwidth", "400mbit"]);
     worker::install(&lab);
     // Without retained memory, a job that comes home brings all of its memory.
-    lab.sh("node1", "mosctl policy set keep_memory_ms=0").ok();
+    lab.set("keep_memory_ms=0");
     lab
 }
 
@@ -68,9 +68,7 @@ fn the_target_node_is_killed() {
 fn homes_shepherd_is_killed_in_the_middle_of_a_move() {
     require_labs!();
     let lab = slow_lab();
-    in_mid_move(&lab, |pid| {
-        lab.sh("node1", &format!("pkill -9 -f '[s]hepherd home.*--pid {pid} '")).ok();
-    });
+    in_mid_move(&lab, |pid| lab.kill_home_shepherd(pid));
 }
 
 #[test]
@@ -83,10 +81,9 @@ fn homes_shepherd_is_killed_while_the_job_is_away() {
     lab.migrate("away", "node2");
     let deputies = "touch /srv/go; pgrep -cxf 'sleep 1000'";
     wait_until("their deputies", || lab.sh("node1", deputies).stdout == "2\n");
-    lab.sh("node1", &format!("pkill -9 -f '[s]hepherd home.*--pid {pid} '")).ok();
+    lab.kill_home_shepherd(pid);
     lab.await_log("shepherd has died");
-    let refused = lab.sh("node1", &format!("migrate {pid} home")).stderr;
-    assert!(refused.contains("its shepherd has died"), "{refused}");
+    lab.sh("node1", &format!("migrate {pid} home")).complains("its shepherd has died");
     // The guest cannot outlive home's shepherd, and nobody must wait for a guest that is gone.
     assert_eq!(job.end().ok(), "121\n");
     ["sleep 1000", "migd shepherd"].iter().for_each(|words| lab.await_gone(&["node1", "node2"], words));
@@ -127,7 +124,7 @@ fn in_post_copy(lab: &Lab, from: &str, to: &str, during: impl FnOnce(i64)) {
         lab.migrate("w", from);
     }
     // At this rate, the memory takes longer than any wait of the test.
-    lab.sh("node1", "mosctl policy set migration_bandwidth=1000000").ok();
+    lab.set("migration_bandwidth=1000000");
     let moving = lab.start("node1", &format!("migrate --post-copy job:w {to}"));
     wait_until("it to run there", || {
         let seen = lab.json("node1", "mosmon --json");
@@ -140,7 +137,7 @@ fn in_post_copy(lab: &Lab, from: &str, to: &str, during: impl FnOnce(i64)) {
     let status = if to == "node1" { "137\n" } else { "121\n" };
     assert!(ran.stdout.ends_with(status), "{}{}", ran.stdout, ran.stderr);
     let _ = moving.end();
-    lab.sh("node1", "mosctl policy set migration_bandwidth=0").ok();
+    lab.set("migration_bandwidth=0");
 }
 
 fn the_next_job_moves(lab: &Lab) {
@@ -169,9 +166,7 @@ fn the_host_is_lost_while_memory_still_comes() {
 fn homes_shepherd_is_killed_while_memory_still_comes_home() {
     require_labs!();
     let lab = slow_lab();
-    in_post_copy(&lab, "node2", "node1", |pid| {
-        lab.sh("node1", &format!("pkill -9 -f '[s]hepherd home.*--pid {pid} '")).ok();
-    });
+    in_post_copy(&lab, "node2", "node1", |pid| lab.kill_home_shepherd(pid));
     lab.await_gone(&["node1", "node2"], " shepherd ");
     the_next_job_moves(&lab);
 }

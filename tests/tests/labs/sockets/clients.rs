@@ -56,7 +56,7 @@ const TALKS: &str = include_str!("../../../programs/sockets/clients/talks.py");
 
 /// Waits until all threads of [`TALKS`] have checked further messages, and fails with their error.
 fn hear_talks(lab: &Lab, mut running: Running) -> Running {
-    let count = |name| fs::metadata(lab.srv("node1", &format!("jobs/{name}"))).map_or(0, |file| file.len());
+    let count = |name| lab.length(&format!("jobs/{name}"));
     let counts = || ["holds", "connects", "asks"].map(count);
     let before = counts();
     let has_gone_on = || counts().iter().zip(before).all(|(now, before)| *now > before + 1);
@@ -214,9 +214,7 @@ fn a_job_moves_while_it_waits_for_a_connection() {
     let running = start_client(&lab, &address, WAITS_TO_CONNECT);
     tour(&lab, &["node2"]);
     await_step(&lab, "connects");
-    for node in ["node3", "home", "node2"] {
-        lab.migrate("away", node);
-    }
+    lab.migrate_along("away", ["node3", "home", "node2"]);
     fs::write(lab.srv("node3", "go"), "").expect("written");
     assert_eq!(running.end().ok(), "b'in' b'in'\n");
 }
@@ -239,7 +237,7 @@ fn a_server_at_home_takes_a_client_of_its_unix_socket_for_what_it_is() {
     }
     pass_at(&lab, "away", "node3");
     assert_eq!(running.end().ok(), "True True ECONNREFUSED EPROTOTYPE EACCES\nTrue\nEACCES\n");
-    assert_eq!(fs::read_to_string(lab.srv("node1", "logged")).expect("the log"), "line;line;");
+    assert_eq!(lab.read("logged"), "line;line;");
 }
 
 #[test]

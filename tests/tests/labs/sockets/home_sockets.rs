@@ -1,7 +1,6 @@
 //! Tests jobs with sockets that stay at home: streams to other processes, and clients of a system log.
 
 use crate::steps::{WAIT, await_step, children, expect_at, go_on, move_at, node_of, pass_at, start, tour};
-use std::fs;
 use systest::lab::{Lab, Running, wait_until};
 use systest::setting;
 
@@ -43,9 +42,7 @@ fn a_client_of_the_system_log_moves_and_sends_each_message_once() {
     let running = start_service(&lab, "", LOGS);
     tour(&lab, &["node2"]);
     expect_at(&lab, "logs", "node2");
-    for node in ["node3", "home", "node2"].repeat(4) {
-        lab.migrate("away", node);
-    }
+    lab.migrate_along("away", ["node3", "home", "node2"].repeat(4));
     go_on(&lab, "logs");
     let said = running.end().ok();
     let (sent, logged) = said.trim().split_once('\n').expect("two lines");
@@ -57,8 +54,7 @@ fn a_service_with_checkpoints_stays_at_home() {
     let lab = still_lab!(3);
     let running = start_service(&lab, "-A 1s -C /srv/jobs/c", "os.read(0, 99); wait('0')");
     await_step(&lab, "0");
-    let refused = lab.sh("node1", "migrate job:away node2");
-    assert!(refused.status == 4 && refused.stderr.contains("checkpoints"), "{refused:?}");
+    lab.sh("node1", "migrate job:away node2").fails(4, "checkpoints");
     go_on(&lab, "0");
     running.end().ok();
 }
@@ -81,7 +77,7 @@ fn a_worker_leaves_its_parent_and_gets_each_message_once() {
 
 /// Moves the worker of `echoes.py`. `STORM_MOVES=N` makes N moves.
 fn moves_an_echo(kind: &str) {
-    let lab = Lab::still(3, &[]);
+    let lab = still_lab!(3);
     let running = start(
         &lab,
         &format!(
@@ -90,7 +86,7 @@ fn moves_an_echo(kind: &str) {
         ),
     );
     let worker = children(&lab, 1)[0];
-    let count = || fs::metadata(lab.srv("node1", "jobs/count")).map_or(0, |file| file.len());
+    let count = || lab.length("jobs/count");
     let moves = setting("STORM_MOVES", 12);
     for (step, node) in ["node2", "node3", "node1", "node3"].into_iter().cycle().take(moves).enumerate() {
         lab.sh("node1", &format!("migrate {worker} {node}")).ok();
@@ -105,13 +101,11 @@ fn moves_an_echo(kind: &str) {
 
 #[test]
 fn a_worker_with_tcp_to_its_parent_leaves_and_sends_all_of_each_message() {
-    require_labs!();
     moves_an_echo("tcp");
 }
 
 #[test]
 fn a_worker_sends_large_messages_through_a_unix_stream_from_away() {
-    require_labs!();
     moves_an_echo("unix");
 }
 

@@ -2,7 +2,7 @@
 //! own settings.
 
 use crate::steps::{self, WAIT, expect_at, move_at};
-use systest::lab::{Lab, wait_until};
+use systest::lab::wait_until;
 use systest::skip;
 
 /// A server and its clients: made at home and on a host, over IPv4 and IPv6, with connections that are open all the while,
@@ -150,11 +150,10 @@ const MULTIPATH: &str = include_str!("../../../programs/sockets/loopback/multipa
 
 #[test]
 fn a_listener_of_multipath_tcp_begins_away() {
-    require_labs!();
     if linux::socket::make(libc::AF_INET, libc::SOCK_STREAM, libc::IPPROTO_MPTCP).is_err() {
         return skip("this kernel has no multipath TCP");
     }
-    let lab = Lab::still(3, &[]);
+    let lab = still_lab!(3);
     assert_eq!(steps::toured(&lab, MULTIPATH, &["node2", "node3", "node1", "node2"]), "123 23 3\n");
 }
 

@@ -1,7 +1,6 @@
 //! Tests jobs that ask about the network's devices: they get home's answers.
 
 use crate::steps::{await_step, expect_at, go_on, move_at, pass_at, start, tour};
-use std::fs;
 use systest::lab::{Lab, wait_until};
 use systest::setting;
 use systest::skip;
@@ -110,7 +109,7 @@ for name in "abc": threading.Thread(target=asks, args=[name]).start()
     tour(&lab, &["node2"]);
     await_step(&lab, "client");
     go_on(&lab, "client");
-    let count = |name| fs::metadata(lab.srv("node1", &format!("jobs/{name}"))).map_or(0, |file| file.len());
+    let count = |name| lab.length(&format!("jobs/{name}"));
     let moves = setting("STORM_MOVES", 12);
     for node in ["node2", "node3", "node1"].into_iter().cycle().take(moves) {
         // An unread answer keeps a job where it is for a moment.

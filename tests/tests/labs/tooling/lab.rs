@@ -45,13 +45,8 @@ fn network() -> BTreeSet<String> {
         let output = Command::new("ip").args(arguments).env("PATH", "/usr/sbin:/sbin:/usr/bin:/bin").output();
         String::from_utf8_lossy(&output.expect("ip runs").stdout).into_owned()
     };
-    let mut all: BTreeSet<String> = BTreeSet::new();
-    for arguments in [&["-o", "link"][..], &["netns", "list"], &["route"], &["-o", "addr"]] {
-        all.extend(
-            ip(arguments).lines().map(|line| line.split("valid_lft").next().unwrap_or("").to_string()),
-        );
-    }
-    all
+    let all = [&["-o", "link"][..], &["netns", "list"], &["route"], &["-o", "addr"]].map(ip).concat();
+    all.lines().map(|line| line.split("valid_lft").next().unwrap_or("").to_string()).collect()
 }
 
 #[test]
@@ -96,8 +91,7 @@ fn exec_is_like_a_login() {
     let lab = lab!(1);
     assert_eq!(lab.sh("node1", "exit 7").status, 7);
     assert_eq!(lab.sh("node1", "kill -TERM $$").status, 143);
-    let missing = moslab().args(["exec", "--name", lab.name(), "node1", "--", "/none"]).output();
-    assert_eq!(missing.expect("runs").status.code(), Some(127));
+    assert_eq!(lab.verb("exec", &["node1", "--", "/none"]).status, 127);
     let ran = lab.sh("node1", "echo out; echo err >&2");
     assert_eq!((ran.stdout.as_str(), ran.stderr.as_str()), ("out\n", "err\n"));
     let user = lab.user();
@@ -151,7 +145,7 @@ fn guests_are_held_to_the_share_and_daemons_are_not() {
         skip("no control group with the cpu controller");
         return;
     }
-    lab.sh("node1", "mosctl policy set balance=off").ok();
+    lab.set("balance=off");
     let running =
         lab.start_away("waits", "mosrun -J waits sh -c 'until test -e /srv/go; do sleep 0.05; done'");
     // The brackets keep grep from finding its own command line.
@@ -207,9 +201,8 @@ fn labs_run_side_by_side() {
     let (one, two) = (Lab::up(2), Lab::up(2));
     one.sh("node1", "echo one > /srv/who").ok();
     assert_eq!(two.sh("node1", "cat /srv/who").status, 1);
-    let twice = moslab().args(["up", "--name", one.name()]).output().expect("runs");
-    assert!(!twice.status.success());
-    assert!(String::from_utf8_lossy(&twice.stderr).contains("is up already"));
+    let twice = one.verb("up", &[]);
+    assert!(twice.status != 0 && twice.stderr.contains("is up already"), "{twice:?}");
     drop(two);
     assert_eq!(one.sh("node1", "cat /srv/who").ok(), "one\n");
     one.await_up("node1", 2);
@@ -263,10 +256,7 @@ fn labs_work_inside_other_namespaces() {
     );
     let mut shell = Command::new("unshare");
     shell.args(["--mount", "--pid", "--fork", "--mount-proc", "--kill-child", "sh", "-c", &script]);
-    let output = shell.env_remove("CARGO").output().expect("unshare runs");
-    let said = String::from_utf8_lossy(&output.stdout);
-    assert!(output.status.success(), "{said}{}", String::from_utf8_lossy(&output.stderr));
-    assert!(said.ends_with("node2\n"));
+    assert!(Ran::of(shell.env_remove("CARGO")).ok().ends_with("node2\n"));
     assert_eq!(traces(&name), Vec::<String>::new());
 }
 
@@ -274,9 +264,8 @@ fn labs_work_inside_other_namespaces() {
 fn names_and_numbers_are_checked() {
     require_labs!();
     for arguments in [&["up", "--name", "../x"][..], &["up", "-n", "0"], &["up", "-n", "1000"]] {
-        let output = moslab().args(arguments).output().expect("runs");
-        assert!(!output.status.success(), "{arguments:?}");
-        let said = String::from_utf8_lossy(&output.stderr);
+        let Ran { status, stderr: said, .. } = Ran::of(moslab().args(arguments));
+        assert_ne!(status, 0, "{arguments:?}");
         assert!(said.starts_with("moslab: the lab did not start\n  why:  "), "{arguments:?}: {said}");
         assert!(
             said.lines().nth(2).is_some_and(|line| line.starts_with("  next: ")),
@@ -284,9 +273,8 @@ fn names_and_numbers_are_checked() {
         );
     }
     assert_eq!(moslab().args(["nonsense"]).output().expect("runs").status.code(), Some(2));
-    let nobody = Ran::of(moslab().args(["status", "--name", "nobody-here"]));
-    assert_eq!(nobody.status, 1);
-    assert!(nobody.stderr.contains("\n  next: start it with `moslab up --name nobody-here`"), "{nobody:?}");
+    Ran::of(moslab().args(["status", "--name", "nobody-here"]))
+        .fails(1, "\n  next: start it with `moslab up --name nobody-here`");
 }
 
 #[test]

@@ -2,7 +2,7 @@
 
 use std::fs;
 use std::process::{Command, Stdio};
-use systest::build::program;
+use systest::build::{binaries, program};
 use systest::lab::{Lab, Ran, unique_name};
 
 /// The shell commands of a section, without those that build the programs, which are built already.
@@ -24,8 +24,7 @@ fn the_first_session_works_as_typed() {
     require_labs!();
     let readme = fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/../README.md")).expect("README.md");
     let script = session(&readme, "A first session");
-    let binaries = program("moslab").parent().expect("a folder").to_path_buf();
-    let path = format!("{}:{}", binaries.display(), std::env::var("PATH").unwrap_or_default());
+    let path = format!("{}:{}", binaries().display(), std::env::var("PATH").unwrap_or_default());
     let lab = unique_name();
     let _lab = Lab::to_come(&lab);
     let mut shell = Command::new("bash");

@@ -1,8 +1,6 @@
 //! Tests families that make calls of many kinds at random (`actors.py` and its like). Each result must be that of a run that is never moved.
 
 use crate::steps::as_user;
-use std::fs;
-use systest::lab::Lab;
 use systest::setting;
 
 const STEPS: u64 = 800;
@@ -29,7 +27,7 @@ fn random_calls_of_a_family_have_the_results_that_they_have_at_home() {
         let ran = lab.sh("node1", &format!("seed={seed} steps={STEPS} as_user=\"{as_user}\"; {COMPARE}"));
         moves += ran.stderr.matches("moved").count();
         assert_eq!(ran.ok(), "", "seed {seed}");
-        let said = fs::read_to_string(lab.srv("node1", "jobs/away.out")).expect("its results");
+        let said = lab.read("jobs/away.out");
         assert!(
             said.lines().count() as u64 > STEPS / 2 && !said.contains("Traceback"),
             "seed {seed}: {said}"
@@ -41,7 +39,7 @@ fn random_calls_of_a_family_have_the_results_that_they_have_at_home() {
 /// Runs a program with a seed and a length, first by itself and then as a job that moves its workers to these nodes.
 fn compare_apart(program: &str, length: u64, nodes: &str) {
     let (first, runs) = (setting("ACTORS_SEED", 1), setting("ACTORS_RUNS", 1));
-    let lab = Lab::still(3, &[]);
+    let lab = still_lab!(3);
     lab.put("jobs/job.py", program);
     for seed in first..first + runs {
         let user = if seed % 2 == 1 { lab.user() } else { "root".into() };
@@ -59,18 +57,15 @@ fn compare_apart(program: &str, length: u64, nodes: &str) {
 
 #[test]
 fn workers_on_several_nodes_have_the_results_that_they_have_at_home() {
-    require_labs!();
     compare_apart(include_str!("../../../programs/workloads/actors/apart.py"), STEPS, ALL_WAYS);
 }
 
 #[test]
 fn workers_that_treat_many_files_alike_have_the_results_that_they_have_at_home() {
-    require_labs!();
     compare_apart(include_str!("../../../programs/workloads/actors/habits.py"), 120, ALL_WAYS);
 }
 
 #[test]
 fn a_guest_that_has_heard_of_a_change_finds_it() {
-    require_labs!();
     compare_apart(include_str!("../../../programs/workloads/actors/news.py"), 300, "node2");
 }

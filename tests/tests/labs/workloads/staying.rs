@@ -80,9 +80,7 @@ fn posix_locks_are_not_let_go_for_a_moment_on_any_way() {
         waiter
     };
     let mut waiters = Vec::from(["private", "copied", "twice", "reopened"].map(wait));
-    for node in ["node3", "home"] {
-        lab.migrate("away", node);
-    }
+    lab.migrate_along("away", ["node3", "home"]);
     // Opening these would have brought the job home.
     waiters.extend(["early", "shared"].map(wait));
     go_on(&lab, "locked");
@@ -135,9 +133,7 @@ fn a_guest_splices_to_a_pipe_at_home_and_syncs_its_disk() {
     let slowly = "head -c 99999; touch full; until [ -e full.on ]; do sleep 0.1; done; cat";
     let reader = lab.start("node1", &format!("cd /srv/jobs; ({slowly}) < out | cmp - in"));
     expect_at(&lab, "full", "node2");
-    for node in ["node3", "node2"] {
-        lab.migrate("away", node);
-    }
+    lab.migrate_along("away", ["node3", "node2"]);
     go_on(&lab, "full");
     reader.end().ok();
     pass_at(&lab, "copied", "node2");

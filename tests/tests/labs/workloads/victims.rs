@@ -2,14 +2,13 @@
 //! restore: memory is placed ahead, and a deputy or a sandbox may still have the process' earlier state.
 
 use systest::build::program;
-use systest::lab::Lab;
 use systest::skip;
 
 /// Out, home and out again with retained memory, on to another host, and home without such memory.
 const ALL_WAYS: &str = "node2 home node2 node3 home";
 
 fn survive(cases: &str) {
-    let lab = Lab::still(3, &[]);
+    let lab = still_lab!(3);
     std::fs::copy(program("examples/victim"), lab.srv("node1", "victim")).expect("copied");
     for case in cases.split(' ') {
         // Home follows writes until it hears that the last host retains nothing. That shows in the flags of mappings.
@@ -25,7 +24,6 @@ fn survive(cases: &str) {
 
 #[test]
 fn victims_check_themselves_after_all_ways() {
-    require_labs!();
     survive(
         "memory stacks threads futexes membarrier signals altstack files timers clocks deadlines waits restart",
     );
@@ -33,7 +31,6 @@ fn victims_check_themselves_after_all_ways() {
 
 #[test]
 fn protection_keys_go_along() {
-    require_labs!();
     if !std::fs::read_to_string("/proc/cpuinfo").is_ok_and(|cpus| cpus.contains(" ospke")) {
         return skip("this CPU or kernel has no protection keys");
     }
