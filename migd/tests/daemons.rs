@@ -102,6 +102,12 @@ impl Node {
         self.log()
     }
 
+    /// Stops the daemon, which must end well.
+    fn stop(mut self) {
+        self.signal(nix::sys::signal::SIGTERM);
+        assert!(self.daemon.wait().expect("ends").success(), "{}", self.log());
+    }
+
     fn signal(&self, signal: nix::sys::signal::Signal) {
         nix::sys::signal::kill(nix::unistd::Pid::from_raw(self.daemon.id() as i32), signal)
             .expect("signalled");
@@ -148,6 +154,18 @@ fn folder_and_key() -> (tempfile::TempDir, PathBuf) {
     (folder, key)
 }
 
+fn move_of(what: &str, to: &str) -> MigrateRequest {
+    MigrateRequest {
+        what: what.into(),
+        to: to.into(),
+        dry_run: false,
+        manner: Default::default(),
+        no_wait: false,
+        timeout_ms: None,
+        progress: false,
+    }
+}
+
 /// Looks again and again until `look` finds something.
 fn await_some<T>(what: &str, mut look: impl FnMut() -> Option<T>) -> T {
     let deadline = Instant::now() + LIMIT;
@@ -182,16 +200,8 @@ fn three_nodes_meet_lose_one_and_meet_again() {
     let mut sleeper = Command::new("sleep").arg("60").spawn().expect("sleeps");
     let pid = sleeper.id();
     let migrate = |to: &str| {
-        let request = MigrateRequest {
-            what: pid.to_string(),
-            to: to.into(),
-            dry_run: false,
-            manner: Default::default(),
-            no_wait: false,
-            timeout_ms: Some(5000),
-            progress: false,
-        };
-        one.client().call(&Request::Migrate(request)).map(|_| ()).expect_err("refused")
+        let request = MigrateRequest { timeout_ms: Some(5000), ..move_of(&pid.to_string(), to) };
+        one.client().call(&Request::Migrate(request)).expect_err("refused")
     };
     assert_eq!(migrate("n3").kind, ErrorKind::NodeDown);
     assert_eq!(migrate("n9").kind, ErrorKind::Failed);
@@ -205,9 +215,7 @@ fn three_nodes_meet_lose_one_and_meet_again() {
         node.wait_for("up", &["n1", "n2", "n3"]);
     }
     // A node that stops says good-bye.
-    let mut two = two;
-    two.signal(nix::sys::signal::SIGTERM);
-    assert!(two.daemon.wait().expect("ends").success(), "{}", two.log());
+    two.stop();
     one.sees_within(Duration::from_secs(5), "down", &["n2"]);
 }
 
@@ -272,17 +280,7 @@ fn jobs_are_known_and_survive_the_daemon() {
     assert!(!known(&node, own).expect("there").locked);
 
     // A process at home can be moved home, which changes nothing. A word that names no process is an error.
-    let request = |what: &str| {
-        Request::Migrate(MigrateRequest {
-            what: what.into(),
-            to: "home".into(),
-            dry_run: false,
-            manner: Default::default(),
-            no_wait: false,
-            timeout_ms: None,
-            progress: true,
-        })
-    };
+    let request = |what: &str| Request::Migrate(MigrateRequest { progress: true, ..move_of(what, "home") });
     assert!(matches!(client.call(&request(&child.to_string())), Ok(Response::Migrated { .. })));
     assert_eq!(client.call(&request("job:nix")).expect_err("unknown").kind, ErrorKind::Failed);
     assert_eq!(client.call(&request("x")).expect_err("no PID").kind, ErrorKind::Usage);

@@ -95,6 +95,11 @@ impl Victim {
         self.answer().unwrap_or_else(|got| panic!("no answer to {line}, but {got:?}"))
     }
 
+    #[track_caller]
+    fn expect(&mut self, line: &str, answer: &str) {
+        assert_eq!(self.ask(line), answer, "{line}");
+    }
+
     fn answer(&mut self) -> Result<String, String> {
         let deadline = Instant::now() + Duration::from_secs(60);
         let mut text = String::new();
@@ -241,55 +246,43 @@ fn a_process_lives_in_its_sandbox_as_at_home() {
     let uptime = victim.ask("time.monotonic()").parse::<f64>().expect("seconds");
     let (mut guest, original) = move_in(&victim);
     let home_pid = guest.home_pid;
-    let expect =
-        |victim: &mut Victim, line: &str, answer: &str| assert_eq!(victim.ask(line), answer, "{line}");
 
     // The guest's PID, parent, node name and clock are those of home.
-    expect(&mut victim, "os.getpid()", &home_pid.to_string());
-    expect(&mut victim, "os.getppid()", &std::process::id().to_string());
-    expect(&mut victim, "os.uname().nodename", "a-home");
+    victim.expect("os.getpid()", &home_pid.to_string());
+    victim.expect("os.getppid()", &std::process::id().to_string());
+    victim.expect("os.uname().nodename", "a-home");
     let away = victim.ask("time.monotonic()").parse::<f64>().expect("seconds");
     assert!((1000.0..1100.0).contains(&(away - uptime)), "{uptime} {away}");
 
     // The terminal is home's.
-    expect(&mut victim, "os.isatty(0)", "True");
-    expect(&mut victim, "os.tcgetpgrp(0)==os.getpid()", "True");
+    victim.expect("os.isatty(0)", "True");
+    victim.expect("os.tcgetpgrp(0)==os.getpid()", "True");
     victim.ask("__import__('fcntl').ioctl(0,0x5414,b'\\x21\\0\\x22\\0\\0\\0\\0\\0')");
-    expect(&mut victim, "os.get_terminal_size(0)", "os.terminal_size(columns=34, lines=33)");
+    victim.expect("os.get_terminal_size(0)", "os.terminal_size(columns=34, lines=33)");
     let name = String::from_utf8_lossy(&victim.path).into_owned();
-    expect(&mut victim, &format!("os.isatty(os.open('{name}',os.O_RDWR))"), "True");
+    victim.expect(&format!("os.isatty(os.open('{name}',os.O_RDWR))"), "True");
     for _ in 0..2 {
-        expect(&mut victim, "open('/dev/tty','w').write('over here\\n')", "10");
+        victim.expect("open('/dev/tty','w').write('over here\\n')", "10");
     }
 
     // Files are home's, the few devices are there, and nothing of the host's.
     let here = tempfile::NamedTempFile::new().expect("a file");
     fs::write(here.path(), "from home").expect("written");
     let path = here.path().display().to_string();
-    expect(&mut victim, &format!("open('{path}').read()"), "from home");
-    expect(&mut victim, &format!("open('{path}','w').write('from afar')"), "9");
+    victim.expect(&format!("open('{path}').read()"), "from home");
+    victim.expect(&format!("open('{path}','w').write('from afar')"), "9");
     assert_eq!(fs::read_to_string(here.path()).expect("read"), "from afar");
-    expect(&mut victim, "sys.ps.fileno()>2 and sys.ps.read()==open('/etc/hostname').read()", "True");
-    expect(&mut victim, "open('/dev/zero','rb').read(3)+open('/dev/null','rb').read()", "b'\\x00\\x00\\x00'");
-    expect(&mut victim, "os.path.exists('/dev/ptmx'), os.path.exists('/dev/kmsg')", "(True, False)");
-    expect(
-        &mut victim,
-        "sorted(p for p in os.listdir('/proc') if p.isdigit())",
-        &format!("{:?}", {
-            let mut pids = vec!["1".to_string(), home_pid.to_string()];
-            pids.sort();
-            pids
-        })
-        .replace('"', "'"),
-    );
+    victim.expect("sys.ps.fileno()>2 and sys.ps.read()==open('/etc/hostname').read()", "True");
+    victim.expect("open('/dev/zero','rb').read(3)+open('/dev/null','rb').read()", "b'\\x00\\x00\\x00'");
+    victim.expect("os.path.exists('/dev/ptmx'), os.path.exists('/dev/kmsg')", "(True, False)");
+    victim.expect("sorted(p for p in os.listdir('/proc') if p.isdigit())", &format!("['1', '{home_pid}']"));
     let sysctl = victim.ask("open('/proc/sys/kernel/hostname','w')");
     assert!(sysctl.starts_with("OSError(30"), "{sysctl}");
     let mounts = victim.ask("open('/proc/self/mountinfo').read().count('\\n')");
     assert!(mounts.parse::<u32>().expect("a number") < 25, "{mounts}");
 
     // Threads are made on the host, with the numbers that are kept for them.
-    expect(
-        &mut victim,
+    victim.expect(
         "[t.join() for t in [threading.Thread(target=time.sleep,args=(.01,)) for _ in range(3)] if not t.start()]",
         "[None, None, None]",
     );
@@ -305,7 +298,7 @@ fn a_process_lives_in_its_sandbox_as_at_home() {
     );
     guest.sandbox.kill(guest.home_pid, libc::SIGCONT).expect("sent");
     assert_eq!(event(&mut guest.sandbox), SandboxEvent::Continued { pid: guest.home_pid });
-    expect(&mut victim, "3+4", "7");
+    victim.expect("3+4", "7");
     assert!(guest.retreats.try_recv().is_err(), "nothing so far needs home");
 
     // A guest waits in a call that it cannot make on the host. It can be frozen and killed meanwhile.

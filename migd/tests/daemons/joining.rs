@@ -43,15 +43,14 @@ impl Machine {
 
     /// Runs a line, and returns the line that it prints for the next machine.
     fn invite(&self, line: &str) -> String {
-        let output = self.run(line);
-        assert!(output.status.success(), "{}", err(&output));
-        let text = out(&output);
-        text.lines().find(|line| line.contains("--token")).expect("a line to type").to_string()
+        self.does(line).lines().find(|line| line.contains("--token")).expect("a line to type").to_string()
     }
 
-    fn does(&self, line: &str) {
+    /// Runs a line that must succeed, and returns its output.
+    fn does(&self, line: &str) -> String {
         let output = self.run(line);
         assert!(output.status.success(), "{}", err(&output));
+        out(&output)
     }
 
     fn is_refused(&self, line: &str, code: i32, why: &str) {

@@ -1,6 +1,6 @@
 //! The files in the state directory, as an earlier daemon or the first release has left them.
 
-use super::{Node, await_some, folder_and_key, free_port};
+use super::{Node, folder_and_key, free_port};
 use api::{NodeInfo, NodeSwitch, Request, Response};
 use std::fs;
 use std::process::Command;
@@ -22,7 +22,7 @@ fn orders_outlive_the_daemon_and_what_stopping_implies_does_not() {
     ask(&node, Request::SetSpeed { speed: 12_345 });
     // The daemon is killed, not stopped.
     drop(node);
-    let mut node = start();
+    let node = start();
     let found = own(&node);
     assert!(found.draining && found.lstay && !found.blocked && !found.stay, "{found:?}");
     assert_eq!(found.speed, 12_345, "also where the start names another");
@@ -31,8 +31,7 @@ fn orders_outlive_the_daemon_and_what_stopping_implies_does_not() {
     ask(&node, Request::NodeSwitch { switch: NodeSwitch::Nolstay });
 
     // To stop, the daemon lets no guest in and no process out. The next daemon does not keep to that.
-    node.signal(nix::sys::signal::SIGTERM);
-    assert!(node.daemon.wait().expect("ends").success(), "{}", node.log());
+    node.stop();
     let found = own(&start());
     assert!(!found.draining && !found.lstay && !found.blocked, "{found:?}");
 }
@@ -65,9 +64,8 @@ fn the_first_releases_folder_is_taken_over() {
         other => panic!("{other:?}"),
     }
     // The saved member is called, and comes.
-    let other = Node::start_with(folder.path(), "n2", gone, &key, &["--speed=10000"]);
-    await_some("the other one", || (node.nodes("up") == ["n1", "n2"]).then_some(()));
-    drop(other);
+    let _other = Node::start(folder.path(), "n2", gone, &key, None);
+    node.wait_for("up", &["n1", "n2"]);
 }
 
 /// Moves the times in a text (Unix time, ms) by `ms`.
@@ -133,8 +131,8 @@ fn the_folder_of_ee226f4d_is_taken_over() {
     };
     node.client().stream(&Request::Decisions { since_secs: None }, count).expect("told");
     assert!(decisions > 0 && told >= decisions, "{told} of {decisions}");
-    let _other = Node::start_with(folder.path(), "n2", port, &key, &["--speed=10000"]);
-    await_some("the saved member", || (node.nodes("up") == ["n1", "n2"]).then_some(()));
+    let _other = Node::start(folder.path(), "n2", port, &key, None);
+    node.wait_for("up", &["n1", "n2"]);
     let complaints = ["WARN migd::jobs::registry", "is not readable", "could not be saved"];
     assert!(!complaints.iter().any(|complaint| node.log().contains(complaint)), "{}", node.log());
 }

@@ -38,20 +38,11 @@ fn the_hook_hears_of_each_job_and_an_account_outlives_a_restart() {
     }
     let (folder, key) = folder_and_key();
     let (hook, heard) = (folder.path().join("hook"), folder.path().join("heard"));
-    fs::write(
-        &hook,
-        format!("#!/bin/sh\nread -r line; printf '%s %s\\n' \"$1\" \"$line\" >>{}\n", heard.display()),
-    )
-    .expect("written");
-    let start = || {
-        Node::start_with(
-            folder.path(),
-            "n1",
-            free_port(),
-            &key,
-            &[&format!("--event-hook={}", hook.display())],
-        )
-    };
+    let script =
+        format!("#!/bin/sh\nread -r line; printf '%s %s\\n' \"$1\" \"$line\" >>{}\n", heard.display());
+    fs::write(&hook, script).expect("written");
+    let option = format!("--event-hook={}", hook.display());
+    let start = || Node::start_with(folder.path(), "n1", free_port(), &key, &[&option]);
     fs::set_permissions(&hook, fs::Permissions::from_mode(0o777)).expect("changed");
     assert!(start().refused().contains("other users than root can change it"));
     fs::set_permissions(&hook, fs::Permissions::from_mode(0o755)).expect("changed");
@@ -112,18 +103,15 @@ fn on_loopback_actions_need_a_login_and_other_sites_get_nothing() {
     let link = link(&node);
     let (address, code) = link.trim_start_matches("http://").split_once("/#login=").expect("a link");
     let send = |head: &str, body: &Value| http(TcpStream::connect(address).expect("listens"), head, body);
+    let get = |path: &str, host: &str| send(&format!("GET {path} HTTP/1.1\r\nHost: {host}"), &Value::Null);
     let post = |path: &str, more: &str, body: &Value| {
         send(&format!("POST {path} HTTP/1.1\r\nHost: {address}{more}"), body)
     };
 
-    let (status, page) = send(&format!("GET / HTTP/1.1\r\nHost: {address}"), &Value::Null);
+    let (status, page) = get("/", address);
     assert!(status == 200 && page.contains("frame-ancestors 'none'"), "{page}");
     for path in ["/", "/api/stream", "/metrics"] {
-        assert_eq!(
-            send(&format!("GET {path} HTTP/1.1\r\nHost: site.example"), &Value::Null).0,
-            403,
-            "{path}"
-        );
+        assert_eq!(get(path, "site.example").0, 403, "{path}");
     }
     let drain = json!({ "request": "drain", "node": "here" });
     assert_eq!(post("/api/request", "", &drain).0, 401);
@@ -145,7 +133,7 @@ fn on_loopback_actions_need_a_login_and_other_sites_get_nothing() {
     assert!(post("/api/request", &login, &history).1.contains("\"migrations\":[]"));
     post("/api/logout", &login, &json!({}));
     assert_eq!(post("/api/request", &login, &history).0, 401);
-    let metrics = send(&format!("GET /metrics HTTP/1.1\r\nHost: {address}"), &Value::Null).1;
+    let metrics = get("/metrics", address).1;
     assert!(metrics.contains("\nmigd_jobs_started_total 1\n") && !metrics.contains("counted"), "{metrics}");
 }
 
@@ -176,18 +164,11 @@ fn other_addresses_need_tls_and_metrics_their_token() {
         let name = "localhost".try_into().expect("a name");
         let connection = rustls::ClientConnection::new(config.clone(), name).expect("a client");
         let stream = rustls::StreamOwned::new(connection, TcpStream::connect(address).expect("listens"));
-        http(
-            stream,
-            &format!("GET /metrics HTTP/1.1\r\nHost: localhost\r\nAuthorization: Bearer {token}"),
-            &Value::Null,
-        )
-        .0
+        let head = format!("GET /metrics HTTP/1.1\r\nHost: localhost\r\nAuthorization: Bearer {token}");
+        http(stream, &head, &Value::Null).0
     };
     assert_eq!([scrape("0123456789abcdef"), scrape("0123456789abcdeX")], [200, 401]);
-    let plain = http(
-        TcpStream::connect(address).expect("listens"),
-        "GET / HTTP/1.1\r\nHost: localhost",
-        &Value::Null,
-    );
-    assert_eq!(plain.0, 0, "nothing is served without TLS");
+    let plain = TcpStream::connect(address).expect("listens");
+    let (status, _) = http(plain, "GET / HTTP/1.1\r\nHost: localhost", &Value::Null);
+    assert_eq!(status, 0, "nothing is served without TLS");
 }
