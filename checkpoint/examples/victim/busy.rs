@@ -1,7 +1,10 @@
 //! Memory that changes all the time, with one kind of change for each case `busy-CASE`. When the test lets the process
 //! go, it checks what it can know of its own memory.
 
-use crate::calls::{PAGE, PRIVATE, RW, SHARED, advise, end_of, fill, is_filled, is_wrong, map, ok, protect};
+use crate::calls::{
+    PAGE, PRIVATE, RW, SHARED, advise, anonymous, at, end_of, fill, fork, is_filled, is_wrong, map, ok,
+    protect, unmap,
+};
 use crate::{Meeting, fail, same};
 use std::arch::asm;
 use std::ffi::CString;
@@ -14,7 +17,7 @@ const HUGE: usize = 512;
 pub fn run(case: &str, meeting: &Meeting) -> bool {
     let Some(name) = case.strip_prefix("busy-") else { return false };
     match name {
-        "writer" => writer(meeting, &mut Random(1)),
+        "writer" => writer(meeting),
         "threads" => threads(meeting),
         "mapper" => mapper(meeting),
         "replace" => replacer(meeting),
@@ -70,15 +73,18 @@ fn breathe(n: u64) {
     }
 }
 
-fn at(base: *mut u8, page: usize) -> *mut u8 {
-    // SAFETY: callers stay inside their mapping.
-    unsafe { base.add(page * PAGE) }
+/// Number of pages that lack the pattern of their seed in `table`. A page whose seed is 0 has not been written.
+fn wrong_pages(memory: *mut u8, table: &[u64]) -> usize {
+    (0..table.len())
+        .filter(|&page| table[page] != 0 && !is_filled(at(memory, page), PAGE, table[page]))
+        .count()
 }
 
 /// Gives random pages new contents. A table, which is memory too, holds the contents that each page must have.
-fn writer(meeting: &Meeting, random: &mut Random) {
+fn writer(meeting: &Meeting) {
     const PAGES: usize = 4096;
-    let memory = map(0, PAGES, RW, PRIVATE, -1);
+    let mut random = Random(1);
+    let memory = anonymous(PAGES);
     let mut table = vec![0u64; PAGES];
     until_let_go(meeting, |n| {
         let page = random.below(PAGES);
@@ -89,16 +95,14 @@ fn writer(meeting: &Meeting, random: &mut Random) {
         fill(at(memory, page), PAGE, n + 1);
         breathe(n);
     });
-    let wrong =
-        (0..PAGES).filter(|&page| table[page] != 0 && !is_filled(at(memory, page), PAGE, table[page]));
-    same("pages that are wrong", wrong.count(), 0);
+    same("pages that are wrong", wrong_pages(memory, &table), 0);
 }
 
 /// Sixteen threads write pages of their own, which lie side by side with those of the others.
 fn threads(meeting: &Meeting) {
     const EACH: usize = 64;
     static STOP: AtomicBool = AtomicBool::new(false);
-    let memory = map(0, 16 * EACH, RW, PRIVATE, -1) as usize;
+    let memory = anonymous(16 * EACH) as usize;
     let work = move |own: usize| {
         let mut random = Random(own as u64 + 1);
         let mut table = [0u64; EACH];
@@ -140,11 +144,10 @@ fn mapper(meeting: &Meeting) {
             if !is_filled(old, pages * PAGE, seed) {
                 fail(&format!("step {n}: {}", is_wrong(old, pages * PAGE, seed)));
             }
-            // SAFETY: its own mapping.
-            ok("munmap", unsafe { libc::munmap(old.cast(), pages * PAGE) });
+            unmap(old, pages);
         }
         let pages = 1 + random.below(40);
-        let fresh = map(0, pages, RW, PRIVATE, -1);
+        let fresh = anonymous(pages);
         fill(fresh, pages * PAGE, n + 1);
         there[slot] = (fresh, pages, n + 1);
         let (from, count) = (random.below(60), 1 + random.below(4));
@@ -166,7 +169,7 @@ fn replacer(meeting: &Meeting) {
     std::fs::write(&path, vec![7; EACH * PAGE]).expect("written");
     let file = std::fs::File::open(&path).expect("just written");
     let mut random = Random(9);
-    let memory = map(0, SLOTS * EACH, RW, PRIVATE, -1);
+    let memory = anonymous(SLOTS * EACH);
     let mut seeds = [0; SLOTS];
     until_let_go(meeting, |n| {
         let slot = random.below(SLOTS);
@@ -194,7 +197,7 @@ fn replacer(meeting: &Meeting) {
 fn mover(meeting: &Meeting) {
     let mut random = Random(4);
     let (mut pages, mut seed) = (8, 1);
-    let mut memory = map(0, pages, RW, PRIVATE, -1);
+    let mut memory = anonymous(pages);
     fill(memory, pages * PAGE, seed);
     until_let_go(meeting, |n| {
         let new = 1 + random.below(200);
@@ -216,8 +219,7 @@ fn mover(meeting: &Meeting) {
             assert_ne!(moved, libc::MAP_FAILED, "mremap without unmapping");
             // SAFETY: mapped, and zero.
             same("the place left", unsafe { memory.read() }, 0);
-            // SAFETY: nothing is there that is needed.
-            ok("munmap", unsafe { libc::munmap(memory.cast(), length) });
+            unmap(memory, pages);
             memory = moved.cast();
         }
         breathe(n);
@@ -249,7 +251,7 @@ fn heap(meeting: &Meeting) {
 fn adviser(meeting: &Meeting) {
     const PAGES: usize = 4 * HUGE;
     let mut random = Random(6);
-    let memory = map(0, PAGES, RW, PRIVATE, -1);
+    let memory = anonymous(PAGES);
     let file = std::fs::File::open("/proc/self/exe").expect("opens");
     let copied = map(0, 64, RW, libc::MAP_PRIVATE, file.as_raw_fd());
     let guards = 102;
@@ -288,17 +290,14 @@ fn adviser(meeting: &Meeting) {
 fn forks(meeting: &Meeting) {
     const PAGES: usize = 256;
     let mut random = Random(7);
-    let memory = map(0, PAGES, RW, PRIVATE, -1);
+    let memory = anonymous(PAGES);
     let mut table = [0u64; PAGES];
     until_let_go(meeting, |n| {
-        // SAFETY: this process has one thread.
-        let child = ok("fork", unsafe { libc::fork() });
-        if child == 0 {
-            let wrong = (0..PAGES).any(|p| table[p] != 0 && !is_filled(at(memory, p), PAGE, table[p]));
+        let child = fork(|| {
+            let wrong = wrong_pages(memory, &table);
             fill(at(memory, random.below(PAGES)), PAGE, u64::MAX >> 30);
-            // SAFETY: ends the child without running what belongs to its parent.
-            unsafe { libc::_exit(i32::from(wrong)) };
-        }
+            wrong == 0
+        });
         for _ in 0..4 {
             let page = random.below(PAGES);
             table[page] = n + 1;
@@ -306,9 +305,7 @@ fn forks(meeting: &Meeting) {
         }
         same("what a child found", end_of(child), 0);
     });
-    let wrong =
-        (0..PAGES).filter(|&page| table[page] != 0 && !is_filled(at(memory, page), PAGE, table[page]));
-    same("pages that are wrong", wrong.count(), 0);
+    same("pages that are wrong", wrong_pages(memory, &table), 0);
 }
 
 /// Sixteen threads fork all the time. Each child waits until it has no userfaultfd: nobody here has made one, so the
@@ -327,20 +324,14 @@ fn forking_threads(meeting: &Meeting) {
     };
     let work = move || {
         while !STOP.load(SeqCst) {
-            // SAFETY: the child makes system calls only.
-            let child = ok("fork", unsafe { libc::fork() });
-            if child == 0 {
+            // The child makes system calls only.
+            let child = fork(|| {
                 const LOOKS: usize = 500;
-                let time = libc::timespec { tv_sec: 0, tv_nsec: 20_000_000 };
-                // SAFETY: `time` outlives the call. Ends the child without running what belongs to its parent.
-                unsafe {
-                    let has_none = (0..LOOKS).any(|_| {
-                        libc::nanosleep(&raw const time, std::ptr::null_mut());
-                        !descriptors.iter().any(is_userfaultfd)
-                    });
-                    libc::_exit(i32::from(!has_none));
-                }
-            }
+                (0..LOOKS).any(|_| {
+                    std::thread::sleep(std::time::Duration::from_millis(20));
+                    !descriptors.iter().any(is_userfaultfd)
+                })
+            });
             same("a child that kept a userfaultfd", end_of(child), 0);
         }
     };
@@ -354,7 +345,7 @@ fn forking_threads(meeting: &Meeting) {
 fn reads(meeting: &Meeting) {
     const PAGES: usize = 128;
     let mut random = Random(8);
-    let memory = map(0, PAGES, RW, PRIVATE, -1);
+    let memory = anonymous(PAGES);
     let file = std::fs::File::open("/proc/self/exe").expect("opens");
     let mut ends = [0; 2];
     // SAFETY: the array outlives the call.
@@ -394,7 +385,7 @@ fn direct(meeting: &Meeting) {
     std::fs::write(&path, contents).expect("writes the file");
     use std::os::unix::fs::OpenOptionsExt;
     let file = std::fs::File::options().read(true).custom_flags(libc::O_DIRECT).open(&path).expect("opens");
-    let memory = map(0, PAGES, RW, PRIVATE, -1);
+    let memory = anonymous(PAGES);
     until_let_go(meeting, |_| {
         let (page, block) = (random.below(PAGES - 256), random.below(BLOCKS));
         let (to, offset) = (at(memory, page), (block * 256 * PAGE) as i64);
@@ -411,17 +402,14 @@ fn direct(meeting: &Meeting) {
 fn huge(meeting: &Meeting) {
     const COUNT: usize = 12;
     let mut random = Random(9);
-    let whole = map(0, (COUNT + 1) * HUGE, RW, PRIVATE, -1);
+    let whole = anonymous((COUNT + 1) * HUGE);
     let memory = (whole as usize).next_multiple_of(HUGE * PAGE) as *mut u8;
     advise(memory, COUNT * HUGE, libc::MADV_HUGEPAGE);
     fill(memory, COUNT * HUGE * PAGE, 1);
     until_let_go(meeting, |n| {
         let page = random.below(COUNT * HUGE);
         match n % 50 {
-            0 => {
-                let huge = at(memory, page / HUGE * HUGE);
-                advise(huge, HUGE, libc::MADV_DONTNEED);
-            }
+            0 => advise(at(memory, page / HUGE * HUGE), HUGE, libc::MADV_DONTNEED),
             // The memory comes as a huge page again.
             1 => fill(at(memory, page), 64, n),
             2 => advise(at(memory, page), 1, libc::MADV_DONTNEED),
@@ -439,8 +427,7 @@ fn hugetlb(meeting: &Meeting) {
     until_let_go(meeting, |n| {
         let page = random.below(COUNT * HUGE);
         if n % 100 == 0 {
-            let huge = at(memory, page / HUGE * HUGE);
-            advise(huge, HUGE, libc::MADV_DONTNEED);
+            advise(at(memory, page / HUGE * HUGE), HUGE, libc::MADV_DONTNEED);
         }
         if n % 100 > 50 {
             fill(at(memory, page), PAGE, n);
@@ -505,7 +492,7 @@ fn stack(meeting: &Meeting) {
 /// pointer, for the sleep to go on with, and so into a page of its own.
 fn sleeps(meeting: &Meeting) {
     const PAGES: usize = 64;
-    let stack = map(0, PAGES, RW, PRIVATE, -1);
+    let stack = anonymous(PAGES);
     let mut random = Random(14);
     until_let_go(meeting, |n| {
         let page = 1 + random.below(PAGES - 1);
@@ -533,7 +520,7 @@ fn sleeps(meeting: &Meeting) {
 fn protections(meeting: &Meeting) {
     const PAGES: usize = 128;
     let mut random = Random(13);
-    let memory = map(0, PAGES, RW, PRIVATE, -1);
+    let memory = anonymous(PAGES);
     // SAFETY: inside the mapping.
     ok("mlock", unsafe { libc::mlock(at(memory, 100).cast(), 16 * PAGE) });
     until_let_go(meeting, |n| {
@@ -547,9 +534,8 @@ fn protections(meeting: &Meeting) {
 
 /// Executes itself again and again, and writes a little memory after each exec.
 fn exec(meeting: &Meeting) {
-    let memory = map(0, 64, RW, PRIVATE, -1);
-    // SAFETY: no arguments.
-    let seed = unsafe { libc::getpid() } as u64 ^ memory as u64;
+    let memory = anonymous(64);
+    let seed = u64::from(std::process::id()) ^ memory as u64;
     let mut passes = 0;
     until_let_go(meeting, |n| {
         fill(at(memory, (n % 64) as usize), PAGE, seed + n);
@@ -567,22 +553,20 @@ fn exec(meeting: &Meeting) {
 /// Memory shared with a child that writes to it, and private memory beside it.
 fn shared(meeting: &Meeting) {
     let memory = map(0, 64, RW, SHARED, -1);
-    let private = map(0, 64, RW, PRIVATE, -1);
-    // SAFETY: this process has one thread.
-    let child = ok("fork", unsafe { libc::fork() });
-    if child == 0 {
+    let private = anonymous(64);
+    let child = fork(|| {
         let mut random = Random(14);
         for n in 1.. {
             fill(at(memory, 32 + random.below(32)), PAGE, n);
             std::thread::sleep(std::time::Duration::from_micros(50));
         }
-    }
+        true
+    });
     let mut random = Random(15);
     until_let_go(meeting, |n| {
         fill(at(memory, random.below(32)), PAGE, n + 1);
         fill(at(private, random.below(64)), PAGE, n + 1);
         breathe(n);
     });
-    // SAFETY: a child of this process' own.
-    unsafe { libc::kill(child, libc::SIGKILL) };
+    let _ = linux::wait::kill(child, libc::SIGKILL);
 }

@@ -1,6 +1,10 @@
 //! Calls of the C library with their results checked.
 
+use nix::sched::{CpuSet, sched_setaffinity};
+use nix::unistd::Pid;
 use std::io::Error;
+use std::mem::zeroed;
+use std::ptr::{null, null_mut};
 
 /// The result of a call, or a panic that names it.
 #[track_caller]
@@ -21,6 +25,21 @@ pub const PAGE: usize = 4096;
 pub const RW: i32 = libc::PROT_READ | libc::PROT_WRITE;
 pub const PRIVATE: i32 = libc::MAP_PRIVATE | libc::MAP_ANONYMOUS;
 pub const SHARED: i32 = libc::MAP_SHARED | libc::MAP_ANONYMOUS;
+
+/// Maps private memory that can be read and written.
+pub fn anonymous(pages: usize) -> *mut u8 {
+    map(0, pages, RW, PRIVATE, -1)
+}
+
+/// The address of a page of a mapping.
+pub fn at(base: *mut u8, page: usize) -> *mut u8 {
+    base.wrapping_add(page * PAGE)
+}
+
+pub fn unmap(at: *mut u8, pages: usize) {
+    // SAFETY: a range that the caller has mapped, and uses no more.
+    ok("munmap", unsafe { libc::munmap(at.cast(), pages * PAGE) });
+}
 
 pub fn protect(at: *mut u8, pages: usize, prot: i32) {
     // SAFETY: a range that the caller has mapped.
@@ -107,8 +126,7 @@ pub fn now() -> f64 {
 }
 
 pub fn tid() -> i32 {
-    // SAFETY: no arguments.
-    unsafe { libc::gettid() }
+    nix::unistd::gettid().as_raw()
 }
 
 pub fn pipe(flags: i32) -> [i32; 2] {
@@ -116,6 +134,30 @@ pub fn pipe(flags: i32) -> [i32; 2] {
     // SAFETY: room for two.
     ok("pipe2", unsafe { libc::pipe2(ends.as_mut_ptr(), flags) });
     ends
+}
+
+pub fn write(fd: i32, bytes: &[u8]) -> isize {
+    // SAFETY: the buffer has the length given.
+    unsafe { libc::write(fd, bytes.as_ptr().cast(), bytes.len()) }
+}
+
+/// The bytes of one read(2); none after an error.
+pub fn read(fd: i32, length: usize) -> Vec<u8> {
+    let mut bytes = vec![0; length];
+    // SAFETY: the buffer has the length given.
+    let n = unsafe { libc::read(fd, bytes.as_mut_ptr().cast(), length) };
+    bytes.truncate(n.max(0) as usize);
+    bytes
+}
+
+/// Runs `work` in a child, whose exit status is 0 if `work` returns true.
+pub fn fork(work: impl FnOnce() -> bool) -> i32 {
+    // SAFETY: no caller has a child take a lock that another thread may hold.
+    let child = ok("fork", unsafe { libc::fork() });
+    if child == 0 {
+        linux::fork::exit_now(i32::from(!work()));
+    }
+    child
 }
 
 /// Waits for the end of a child, and gives its status (wait(2)).
@@ -129,7 +171,7 @@ pub fn end_of(child: i32) -> i32 {
 pub fn set_of(signals: &[i32]) -> libc::sigset_t {
     // SAFETY: a sigset_t is plain data, made valid by sigemptyset.
     unsafe {
-        let mut set = std::mem::zeroed();
+        let mut set = zeroed();
         libc::sigemptyset(&raw mut set);
         for &signal in signals {
             libc::sigaddset(&raw mut set, signal);
@@ -142,8 +184,51 @@ pub fn set_of(signals: &[i32]) -> libc::sigset_t {
 pub fn block(signals: &[i32]) -> libc::sigset_t {
     let set = set_of(signals);
     // SAFETY: `set` outlives the call.
-    unsafe { libc::pthread_sigmask(libc::SIG_BLOCK, &raw const set, std::ptr::null_mut()) };
+    unsafe { libc::pthread_sigmask(libc::SIG_BLOCK, &raw const set, null_mut()) };
     set
+}
+
+/// Takes a signal of the set that is pending, or comes in time.
+pub fn take_signal(set: &libc::sigset_t, limit: libc::timespec) -> Option<libc::siginfo_t> {
+    // SAFETY: a siginfo_t is plain data; all outlive the call.
+    unsafe {
+        let mut info = zeroed();
+        (libc::sigtimedwait(set, &raw mut info, &raw const limit) > 0).then_some(info)
+    }
+}
+
+/// Sets the handler of a signal, which runs with the signals of `mask` blocked.
+pub fn handle(signal: i32, handler: extern "C" fn(i32), flags: i32, mask: &[i32]) {
+    // SAFETY: the action outlives the call; the handlers only count, or their signal is raised outside any lock.
+    unsafe {
+        let mut action: libc::sigaction = zeroed();
+        action.sa_sigaction = handler as usize;
+        action.sa_flags = flags;
+        action.sa_mask = set_of(mask);
+        ok("sigaction", libc::sigaction(signal, &raw const action, null_mut()));
+    }
+}
+
+pub fn raise(signal: i32) {
+    // SAFETY: no pointers.
+    unsafe { libc::raise(signal) };
+}
+
+/// The alternate signal stack of this thread.
+pub fn alternate_stack() -> libc::stack_t {
+    let mut stack = libc::stack_t { ss_sp: null_mut(), ss_flags: 0, ss_size: 0 };
+    // SAFETY: `stack` outlives the call.
+    ok("sigaltstack", unsafe { libc::sigaltstack(null(), &raw mut stack) });
+    stack
+}
+
+/// The calling thread, for the calls about its CPUs.
+pub const THIS_THREAD: Pid = Pid::from_raw(0);
+
+/// Binds this thread to one CPU. False if it may not run there.
+pub fn run_on(cpu: usize) -> bool {
+    let mut only = CpuSet::new();
+    only.set(cpu).and_then(|()| sched_setaffinity(THIS_THREAD, &only)).is_ok()
 }
 
 /// prctl(2) with an option that takes no pointer.

@@ -1,5 +1,6 @@
 //! The clocks that count from boot: none may go back, neither through the vDSO nor through the kernel.
 
+use crate::calls::{millis, time_on};
 use crate::{Meeting, fail};
 use std::fmt::Write;
 
@@ -17,13 +18,10 @@ fn ns(time: libc::timespec) -> u64 {
 
 /// Reads a clock through the vDSO (by the C library), and by a system call.
 fn read(clock: i32) -> [u64; 2] {
-    let mut times = [libc::timespec { tv_sec: 0, tv_nsec: 0 }; 2];
-    // SAFETY: both outlive the calls.
-    unsafe {
-        libc::clock_gettime(clock, &raw mut times[0]);
-        libc::syscall(libc::SYS_clock_gettime, clock, &raw mut times[1]);
-    }
-    times.map(ns)
+    let (by_vdso, mut by_call) = (time_on(clock), millis(0));
+    // SAFETY: the time outlives the call.
+    unsafe { libc::syscall(libc::SYS_clock_gettime, clock, &raw mut by_call) };
+    [by_vdso, by_call].map(ns)
 }
 
 fn uptime() -> String {

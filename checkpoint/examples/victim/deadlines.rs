@@ -1,12 +1,13 @@
 //! Timers of every kind: the time left and the timer's clock must agree, however long a dump takes.
 
-use crate::calls::{block, ok, set_of, tid, time_on};
+use crate::calls::{block, ok, set_of, take_signal, tid, time_on};
 use crate::{Meeting, fail, join, same, wait_until};
 use std::mem::zeroed;
 use std::ptr::null_mut;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
-const SECOND: i64 = 1_000_000_000;
+pub const MILLISECOND: i64 = 1_000_000;
+pub const SECOND: i64 = 1_000_000_000;
 /// Time that a busy machine may add between two system calls, at each of the dumps, ns.
 const SLACK: i64 = 150_000_000;
 
@@ -35,19 +36,24 @@ fn create(clock: i32, notify: i32, signal: i32, tid: i32) -> libc::timer_t {
     }
 }
 
-fn set(timer: libc::timer_t, flags: i32, value: i64, interval: i64) {
+pub fn set(timer: libc::timer_t, flags: i32, value: i64, interval: i64) {
     let times = libc::itimerspec { it_interval: spec(interval), it_value: spec(value) };
     // SAFETY: `times` outlives the call.
     ok("timer_settime", unsafe { libc::timer_settime(timer, flags, &raw const times, null_mut()) });
 }
 
-fn left(timer: libc::timer_t) -> i64 {
+/// Time left and interval.
+pub fn times(timer: libc::timer_t) -> (i64, i64) {
     // SAFETY: the structure outlives the call.
     unsafe {
         let mut times: libc::itimerspec = zeroed();
         ok("timer_gettime", libc::timer_gettime(timer, &raw mut times));
-        ns(times.it_value)
+        (ns(times.it_value), ns(times.it_interval))
     }
+}
+
+fn left(timer: libc::timer_t) -> i64 {
+    times(timer).0
 }
 
 fn fd_left(fd: i32) -> (i64, i64) {
@@ -71,16 +77,12 @@ fn is_due(what: &str, clock: i32, due: i64, left: impl Fn() -> i64) {
 
 /// Takes a signal that is pending or comes in time, and gives its overrun.
 fn take(signal: i32, limit: i64) -> Option<i32> {
-    let set = set_of(&[signal]);
-    // SAFETY: all outlive the call; of a timer's signal the overrun is at this place (sigaction(2)).
-    unsafe {
-        let mut info: libc::siginfo_t = zeroed();
-        let got = libc::sigtimedwait(&raw const set, &raw mut info, &spec(limit));
-        (got == signal).then(|| (&raw const info).cast::<i32>().add(5).read())
-    }
+    let info = take_signal(&set_of(&[signal]), spec(limit))?;
+    // SAFETY: of a timer's signal the overrun is at this place (sigaction(2)).
+    Some(unsafe { (&raw const info).cast::<i32>().add(5).read() })
 }
 
-fn timerfd(clock: i32, flags: i32, value: i64, interval: i64) -> i32 {
+pub fn timerfd(clock: i32, flags: i32, value: i64, interval: i64) -> i32 {
     let times = libc::itimerspec { it_interval: spec(interval), it_value: spec(value) };
     // SAFETY: `times` outlives the call.
     unsafe {
@@ -126,12 +128,11 @@ fn calls_often() {
         attributes: *mut libc::c_void,
         rest: [u64; 4],
     }
-    const SIGEV_THREAD: i32 = 2;
     let value = libc::sigval { sival_ptr: null_mut() };
     let mut event = Event {
         value,
         signal: 0,
-        notify: SIGEV_THREAD,
+        notify: libc::SIGEV_THREAD,
         function: called,
         attributes: null_mut(),
         rest: [0; 4],
@@ -310,10 +311,8 @@ pub fn run(meeting: &Meeting) {
     if !(900 * SECOND..=1000 * SECOND).contains(&left(from_now)) {
         fail(&format!("a timer set to a time from now has {} left", left(from_now)));
     }
-    let overrun_of = |timer: libc::timer_t| {
-        // SAFETY: made above.
-        unsafe { libc::timer_getoverrun(timer) }
-    };
+    // SAFETY: made above.
+    let overrun_of = |timer: libc::timer_t| unsafe { libc::timer_getoverrun(timer) };
     same("an overrun", overrun_of(overran), 2);
     same("an overrun by day", overrun_of(overran_by_day), 1000);
     is_due("a timer with an overrun", libc::CLOCK_MONOTONIC, overran_due, || left(overran));

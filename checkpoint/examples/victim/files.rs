@@ -1,6 +1,7 @@
 //! Descriptors: what they share, their flags, and the kinds that have no file behind them.
 
-use crate::calls::{block, millis, ok, pipe};
+use crate::calls::{block, millis, ok, pipe, raise, read, write};
+use crate::deadlines::{MILLISECOND, SECOND, timerfd};
 use crate::{Meeting, fail, same, wait_until};
 use std::ffi::CString;
 use std::os::unix::ffi::OsStrExt;
@@ -10,19 +11,6 @@ fn open(path: &Path, flags: i32) -> i32 {
     let path = CString::new(path.as_os_str().as_bytes()).expect("no NUL in the path");
     // SAFETY: a NUL-terminated string.
     ok("open", unsafe { libc::open(path.as_ptr(), flags, 0o600) })
-}
-
-fn write(fd: i32, bytes: &[u8]) -> isize {
-    // SAFETY: the buffer has the length given.
-    unsafe { libc::write(fd, bytes.as_ptr().cast(), bytes.len()) }
-}
-
-fn read(fd: i32, length: usize) -> Vec<u8> {
-    let mut bytes = vec![0; length];
-    // SAFETY: the buffer has the length given.
-    let n = unsafe { libc::read(fd, bytes.as_mut_ptr().cast(), length) };
-    bytes.truncate(n.max(0) as usize);
-    bytes
 }
 
 fn position(fd: i32) -> i64 {
@@ -55,21 +43,9 @@ fn watch(epoll: i32, fd: i32, data: u64) {
     ok("epoll_ctl", unsafe { libc::epoll_ctl(epoll, libc::EPOLL_CTL_ADD, fd, &raw mut event) });
 }
 
-fn dup_to(fd: i32, number: i32, flags: i32) -> i32 {
-    // SAFETY: the number is not in use.
-    ok("dup3", unsafe { libc::dup3(fd, number, flags) })
-}
-
-fn timer_fd(first_ms: i64, interval_ms: i64) -> i32 {
-    // SAFETY: no pointers.
-    let fd = ok("timerfd_create", unsafe { libc::timerfd_create(libc::CLOCK_MONOTONIC, libc::TFD_NONBLOCK) });
-    set_timer(fd, first_ms, interval_ms);
-    fd
-}
-
-/// Sets a timerfd, and gives the whole seconds that it had left.
-fn set_timer(fd: i32, first_ms: i64, interval_ms: i64) -> i64 {
-    let spec = libc::itimerspec { it_interval: millis(interval_ms), it_value: millis(first_ms) };
+/// Sets a timerfd to expire in a millisecond, and gives the whole seconds that it had left.
+fn hasten(fd: i32) -> i64 {
+    let spec = libc::itimerspec { it_interval: millis(0), it_value: millis(1) };
     let mut old = spec;
     // SAFETY: both outlive the call.
     ok("timerfd_settime", unsafe { libc::timerfd_settime(fd, 0, &raw const spec, &raw mut old) });
@@ -102,8 +78,7 @@ impl Kernel {
                 ok("signalfd", libc::signalfd(-1, &raw const set, libc::SFD_NONBLOCK)),
             )
         };
-        // SAFETY: to ourselves.
-        unsafe { libc::raise(USR1) };
+        raise(USR1);
         let (small, full) = (pipe(libc::O_NONBLOCK), pipe(libc::O_NONBLOCK | libc::O_CLOEXEC));
         // SAFETY: no pointers.
         ok("F_SETPIPE_SZ", unsafe { libc::fcntl(full[1], libc::F_SETPIPE_SZ, 256 << 10) });
@@ -117,7 +92,8 @@ impl Kernel {
         let (epoll, outer) = unsafe {
             (ok("epoll", libc::epoll_create1(libc::EPOLL_CLOEXEC)), ok("epoll", libc::epoll_create1(0)))
         };
-        let (far, expired) = (timer_fd(10_000_000, 0), timer_fd(1, 1));
+        let far = timerfd(libc::CLOCK_MONOTONIC, 0, 10_000 * SECOND, 0);
+        let expired = timerfd(libc::CLOCK_MONOTONIC, 0, MILLISECOND, MILLISECOND);
         watch(epoll, small[0], 11);
         watch(epoll, far, 12);
         watch(epoll, signals, 13);
@@ -136,8 +112,7 @@ impl Kernel {
             fail("a timerfd has lost expirations");
         }
         same("a signalfd", read(self.signals, 128).first().copied(), Some(USR1 as u8));
-        // SAFETY: to ourselves.
-        unsafe { libc::raise(libc::SIGRTMIN() + 5) };
+        raise(libc::SIGRTMIN() + 5);
         same("a signalfd later", read(self.signals, 128).first().copied(), Some(libc::SIGRTMIN() as u8 + 5));
         same("an epoll later", ready(self.epoll), vec![]);
         // SAFETY: no pointers.
@@ -149,7 +124,7 @@ impl Kernel {
             [read(self.orphan, 9), read(self.orphan, 9)],
             [b"left".to_vec(), vec![]],
         );
-        let left = set_timer(self.far, 1, 0);
+        let left = hasten(self.far);
         if !(9_000..=10_000).contains(&left) {
             fail(&format!("a timerfd had {left} s left"));
         }
@@ -162,7 +137,8 @@ pub fn run(meeting: &Meeting) {
     let path = meeting.dir.join("file");
     std::fs::write(&path, b"0123456789").expect("writes");
     let first = open(&path, libc::O_RDWR | libc::O_CLOEXEC);
-    let copy = dup_to(first, 500, 0);
+    // SAFETY: the number is not in use.
+    let copy = ok("dup3", unsafe { libc::dup3(first, 500, 0) });
     let other = open(&path, libc::O_RDONLY);
     let append = open(&path, libc::O_WRONLY | libc::O_APPEND);
     let directory = open(&meeting.dir, libc::O_RDONLY | libc::O_DIRECTORY);
@@ -193,18 +169,9 @@ pub fn run(meeting: &Meeting) {
     same("the position is shared", position(first), 6);
     write(append, b"end");
     same("the end", read(other, 100), b"789end".to_vec());
-    same("a directory", open_at(directory, "file"), b"0123456789end".to_vec());
+    // SAFETY: a NUL-terminated string.
+    let inside = ok("openat", unsafe { libc::openat(directory, c"file".as_ptr(), libc::O_RDONLY) });
+    same("a directory", read(inside, 100), b"0123456789end".to_vec());
     same("null and urandom", (read(null, 4).len(), read(random, 4).len(), write(null, b"x")), (0, 4, 1));
     kernel.check();
-}
-
-fn open_at(directory: i32, name: &str) -> Vec<u8> {
-    let name = CString::new(name).expect("no NUL");
-    // SAFETY: a NUL-terminated string; the descriptor is closed again.
-    unsafe {
-        let fd = ok("openat", libc::openat(directory, name.as_ptr(), libc::O_RDONLY));
-        let bytes = read(fd, 100);
-        libc::close(fd);
-        bytes
-    }
 }

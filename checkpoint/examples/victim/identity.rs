@@ -1,7 +1,7 @@
 //! Identity and place of a process: everything that `/proc` and the kernel tell about it.
 
-use crate::calls::{ok, prctl, status};
-use crate::{Meeting, same};
+use crate::calls::{ok, prctl, run_on, status};
+use crate::{Meeting, same_each};
 use std::mem::zeroed;
 
 const STATUS: [&str; 14] = [
@@ -91,9 +91,7 @@ pub fn run(meeting: &Meeting, nobody: bool) {
         ok("setpriority", libc::setpriority(libc::PRIO_PROCESS, 0, 7));
         let parameters: libc::sched_param = zeroed();
         ok("sched_setscheduler", libc::sched_setscheduler(0, libc::SCHED_BATCH, &raw const parameters));
-        let mut cpus: libc::cpu_set_t = zeroed();
-        libc::CPU_SET(0, &mut cpus);
-        ok("sched_setaffinity", libc::sched_setaffinity(0, size_of_val(&cpus), &raw const cpus));
+        assert!(run_on(0), "sched_setaffinity");
         // Best effort, level 6.
         ok("ioprio_set", libc::syscall(libc::SYS_ioprio_set, 1, 0, 2 << 13 | 6));
         std::fs::write("/proc/self/oom_score_adj", "321").expect("oom_score_adj");
@@ -113,7 +111,5 @@ pub fn run(meeting: &Meeting, nobody: bool) {
     }
     let before = describe();
     meeting.pause();
-    for (found, wanted) in describe().into_iter().zip(before) {
-        same("a trait", found, wanted);
-    }
+    same_each("a trait", describe(), before);
 }

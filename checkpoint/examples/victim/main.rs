@@ -77,6 +77,11 @@ pub fn same<T: PartialEq + std::fmt::Debug>(what: &str, found: T, wanted: T) {
     }
 }
 
+/// Compares two lists, element by element.
+pub fn same_each<T: PartialEq + std::fmt::Debug>(what: &str, found: Vec<T>, wanted: Vec<T>) {
+    found.into_iter().zip(wanted).for_each(|(found, wanted)| same(what, found, wanted));
+}
+
 /// Waits for the end of a thread, and notes a panic as a failed check.
 pub fn join(thread: std::thread::JoinHandle<()>) {
     if thread.join().is_err() {

@@ -1,7 +1,8 @@
 //! System calls that the freeze interrupts: each must end as if nothing had happened.
 
-use crate::calls::{millis, now, pipe, set_of, tid, time_on};
+use crate::calls::{handle, millis, now, pipe, read, set_of, tid, time_on, write};
 use crate::{Meeting, fail, join, same, wait_until};
+use nix::errno::Errno;
 use std::mem::zeroed;
 use std::ptr::{null, null_mut};
 use std::sync::atomic::{AtomicI32, AtomicU32, Ordering};
@@ -42,11 +43,6 @@ pub fn end_on(clock: i32) -> libc::timespec {
     end
 }
 
-pub fn errno() -> i32 {
-    // SAFETY: the thread's own errno.
-    unsafe { *libc::__errno_location() }
-}
-
 /// Runs a call in a thread, and checks its duration and its result.
 pub fn waits(
     name: &'static str,
@@ -57,7 +53,7 @@ pub fn waits(
         let begun = now();
         UP.fetch_add(1, Ordering::SeqCst);
         let got = call();
-        let errno = if got < 0 { errno() } else { 0 };
+        let errno = if got < 0 { Errno::last_raw() } else { 0 };
         let took = now() - begun;
         same(name, (got, errno), wanted);
         // The call may have ended in a gap that is not counted yet. The next look may have begun before that gap.
@@ -82,7 +78,7 @@ pub fn waits_at_least(
         let end = end_on(clock);
         UP.fetch_add(1, Ordering::SeqCst);
         let got = call();
-        let errno = if got < 0 { errno() } else { 0 };
+        let errno = if got < 0 { Errno::last_raw() } else { 0 };
         same(name, (got, errno), wanted);
         let time = time_on(clock);
         if (time.tv_sec, time.tv_nsec) < (end.tv_sec, end.tv_nsec) {
@@ -92,7 +88,6 @@ pub fn waits_at_least(
 }
 
 fn timeouts() -> Vec<JoinHandle<()>> {
-    // SAFETY, for all: the structures outlive the calls, and nothing else is written.
     vec![
         waits("nanosleep", (0, 0), || {
             // SAFETY: the time outlives the call; a null remainder is allowed.
@@ -197,15 +192,12 @@ pub fn run(meeting: &Meeting) {
     threads.push(sleeps_with_nowhere_to_write());
     let [reading, writing] = pipe(0);
     threads.push(waits_at_least(libc::CLOCK_MONOTONIC, "read", (5, 0), move || {
-        let mut bytes = [0u8; 5];
-        // SAFETY: the buffer has the length given.
-        let got = unsafe { libc::read(reading, bytes.as_mut_ptr().cast(), 5) };
-        same("what was read", &bytes, b"hello");
-        got as i64
+        let bytes = read(reading, 5);
+        same("what was read", bytes.as_slice(), b"hello");
+        bytes.len() as i64
     }));
     pause_while_all_wait(threads.len(), meeting);
-    // SAFETY: the buffer has the length given.
-    unsafe { libc::write(writing, b"hello".as_ptr().cast(), 5) };
+    write(writing, b"hello");
     threads.into_iter().for_each(join);
 }
 
@@ -237,23 +229,16 @@ pub fn sleeper(meeting: &Meeting) {
 /// Is frozen in calls while signals with handlers are pending. When the process goes on, the kernel repeats or ends
 /// each call as the signal's action says.
 pub fn with_handlers(meeting: &Meeting) {
-    // SAFETY: the actions outlive the calls, and the handler only counts.
-    unsafe {
-        for (signal, flags) in [(libc::SIGUSR1, 0), (libc::SIGUSR2, libc::SA_RESTART)] {
-            let mut action: libc::sigaction = zeroed();
-            action.sa_sigaction = handled as extern "C" fn(i32) as usize;
-            action.sa_flags = flags;
-            libc::sigaction(signal, &raw const action, null_mut());
-        }
-    }
+    handle(libc::SIGUSR1, handled, 0, &[]);
+    handle(libc::SIGUSR2, handled, libc::SA_RESTART, &[]);
     let [reading, writing] = pipe(0);
     let read_one = move || {
         let mut byte = 0u8;
         // SAFETY: room for one.
         let got = unsafe { libc::read(reading, (&raw mut byte).cast(), 1) };
-        (got as i64, if got < 0 { errno() } else { 0 })
+        (got as i64, if got < 0 { Errno::last_raw() } else { 0 })
     };
-    let call = |call: fn() -> i64| move || (call(), errno());
+    let call = |call: fn() -> i64| move || (call(), Errno::last_raw());
     let calls: Vec<Interrupted> = vec![
         ("read", libc::SIGUSR1, (-1, libc::EINTR), Box::new(read_one)),
         ("read, SA_RESTART", libc::SIGUSR2, (1, 0), Box::new(read_one)),
@@ -295,11 +280,11 @@ pub fn with_handlers(meeting: &Meeting) {
                     libc::pthread_sigmask(libc::SIG_BLOCK, &raw const set, null_mut());
                     libc::sigdelset(&raw mut set, libc::SIGUSR1);
                     let got = libc::sigsuspend(&raw const set);
-                    let code = errno();
+                    let code = Errno::last_raw();
                     let mut after: libc::sigset_t = zeroed();
                     libc::pthread_sigmask(libc::SIG_SETMASK, null(), &raw mut after);
                     same("blocked after sigsuspend", libc::sigismember(&raw const after, libc::SIGUSR1), 1);
-                    *libc::__errno_location() = code;
+                    Errno::set_raw(code);
                     got.into()
                 }
             })),
@@ -326,8 +311,7 @@ pub fn with_handlers(meeting: &Meeting) {
     meeting.pause();
     wait_until("a handler has not run", || HANDLED.load(Ordering::SeqCst) >= count);
     std::thread::sleep(std::time::Duration::from_millis(200));
-    // SAFETY: one byte.
-    unsafe { libc::write(writing, b"x".as_ptr().cast(), 1) };
+    write(writing, b"x");
     for (_, _, thread) in threads {
         join(thread);
     }

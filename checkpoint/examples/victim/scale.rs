@@ -1,7 +1,7 @@
 //! Many of one thing: threads, mappings, processes. All threads and processes block while they wait, so that a
 //! measurement beside them is not disturbed.
 
-use crate::calls::{PAGE, PRIVATE, RW, end_of, fill, is_filled, map, ok, pipe, protect, tid};
+use crate::calls::{PRIVATE, RW, at, end_of, fill, fork, is_filled, map, ok, pipe, protect, tid};
 use crate::{Meeting, same};
 use std::io::Read;
 use std::os::fd::FromRawFd;
@@ -62,12 +62,10 @@ fn mappings(number: u64, meeting: &Meeting) {
     let number = number as usize;
     // The range lies between two pages with which nothing merges.
     let whole = map(0, number + 2, libc::PROT_NONE, PRIVATE, -1);
-    // SAFETY: inside what was just mapped.
-    let at = unsafe { whole.add(PAGE) };
-    protect(at, number, RW);
+    let range = at(whole, 1);
+    protect(range, number, RW);
     for n in 0..number {
-        // SAFETY: inside what was just mapped.
-        let page = unsafe { at.add(n * PAGE) };
+        let page = at(range, n);
         fill(page, 64, n as u64);
         if n % 2 == 1 {
             protect(page, 1, libc::PROT_READ);
@@ -77,7 +75,7 @@ fn mappings(number: u64, meeting: &Meeting) {
         let maps = std::fs::read_to_string("/proc/self/maps").expect("maps");
         let inside = |line: &&str| {
             let start = line.split('-').next().and_then(|text| usize::from_str_radix(text, 16).ok());
-            start.is_some_and(|start| (at as usize..at as usize + number * PAGE).contains(&start))
+            start.is_some_and(|start| (range as usize..at(range, number) as usize).contains(&start))
         };
         let lines: Vec<&str> = maps.lines().filter(inside).collect();
         (lines.len(), lines.iter().filter(|line| line.contains(" r--p ")).count())
@@ -86,8 +84,7 @@ fn mappings(number: u64, meeting: &Meeting) {
     same("mappings made", before, (number, number / 2));
     meeting.pause();
     same("mappings", count(), before);
-    // SAFETY: inside the range, which was mapped readable.
-    let changed = (0..number).filter(|n| !is_filled(unsafe { at.add(n * PAGE) }, 64, *n as u64)).count();
+    let changed = (0..number).filter(|&n| !is_filled(at(range, n), 64, n as u64)).count();
     same("pages that are not as they were", changed, 0);
 }
 
@@ -121,19 +118,6 @@ fn processes(number: u64, meeting: &Meeting) {
     same("branches that ended well", well as u64, branches);
 }
 
-/// Runs `work` in a child, whose exit status is 0 if `work` returns true.
-fn fork(work: impl FnOnce() -> bool) -> i32 {
-    // SAFETY: this process has one thread.
-    match ok("fork", unsafe { libc::fork() }) {
-        0 => {
-            let well = work();
-            // SAFETY: ends the child without running what belongs to its parent.
-            unsafe { libc::_exit(if well { 0 } else { 1 }) }
-        }
-        pid => pid,
-    }
-}
-
 fn ends_well(pid: i32) -> bool {
     end_of(pid) == 0
 }
@@ -148,11 +132,7 @@ fn wait_at(pipe: [i32; 2], up: [i32; 2], mark: u64) -> bool {
             libc::close(number);
         }
     }
-    let me = || {
-        // SAFETY: no arguments.
-        let (pid, parent) = unsafe { (libc::getpid(), libc::getppid()) };
-        (pid, parent, tid())
-    };
+    let me = || (std::process::id(), std::os::unix::process::parent_id(), tid());
     let (before, memory) = (me(), std::hint::black_box(vec![mark; 600]));
     // SAFETY: nobody else in this process has the number.
     let mut reading = unsafe { std::fs::File::from_raw_fd(pipe[0]) };

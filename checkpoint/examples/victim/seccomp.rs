@@ -1,7 +1,8 @@
 //! System-call filters and credentials of single threads.
 
-use crate::calls::{ok, pipe, status};
+use crate::calls::{ok, pipe, prctl, status, write};
 use crate::{Meeting, join, same, wait_until};
+use nix::errno::Errno;
 use std::sync::mpsc;
 use std::thread::JoinHandle;
 
@@ -28,7 +29,7 @@ fn forbid(nr: i64, errno: u32, flags: u64) -> i64 {
 fn errno_of(nr: i64) -> i32 {
     // SAFETY: what is called here takes no pointers.
     let got = unsafe { libc::syscall(nr, 0, 0, 0, 0) };
-    if got < 0 { std::io::Error::last_os_error().raw_os_error().unwrap_or(0) } else { 0 }
+    if got < 0 { Errno::last_raw() } else { 0 }
 }
 
 /// Starts a thread that prepares something, and checks it when it is told to.
@@ -58,8 +59,7 @@ fn end(threads: Vec<(mpsc::Sender<()>, JoinHandle<()>)>) {
 /// Filters for all threads, and one for a single thread. One of them forbids restart_syscall(2), which a filter may not
 /// know.
 pub fn filters(meeting: &Meeting) {
-    // SAFETY: no pointers.
-    ok("PR_SET_NO_NEW_PRIVS", unsafe { libc::prctl(libc::PR_SET_NO_NEW_PRIVS, 1, 0, 0, 0) });
+    ok("PR_SET_NO_NEW_PRIVS", prctl(libc::PR_SET_NO_NEW_PRIVS, 1, 0));
     let mine = || {
         same("getpriority", errno_of(libc::SYS_getpriority), 71);
         same("restart_syscall", errno_of(libc::SYS_restart_syscall), 73);
@@ -139,8 +139,7 @@ pub fn strict(meeting: &Meeting) {
     meeting.pause();
     same("mode of the other thread", other().and_then(mode), Some("1".to_string()));
     same("own mode", status("Seccomp"), "0".to_string());
-    // SAFETY: one byte.
-    unsafe { libc::write(writing, b"x".as_ptr().cast(), 1) };
+    write(writing, b"x");
     wait_until("the other thread is there", || other().is_none());
 }
 
@@ -148,11 +147,7 @@ pub fn strict(meeting: &Meeting) {
 pub fn credentials(meeting: &Meeting) {
     const KEYS: [&str; 9] =
         ["Uid", "Gid", "Groups", "CapInh", "CapPrm", "CapEff", "CapBnd", "CapAmb", "NoNewPrivs"];
-    let all = || {
-        // SAFETY: no pointers.
-        let bits = unsafe { libc::prctl(libc::PR_GET_SECUREBITS) };
-        (KEYS.map(status), bits)
-    };
+    let all = || (KEYS.map(status), prctl(libc::PR_GET_SECUREBITS, 0, 0));
     let one = |change: fn()| {
         let (tell, hear) = mpsc::channel();
         thread(
@@ -177,12 +172,10 @@ pub fn credentials(meeting: &Meeting) {
         }),
         one(|| {
             // SAFETY: no pointers.
-            unsafe {
-                ok("setfsuid", libc::syscall(libc::SYS_setfsuid, 77));
-                ok("PR_CAPBSET_DROP", libc::prctl(libc::PR_CAPBSET_DROP, 22, 0, 0, 0));
-                ok("PR_SET_SECUREBITS", libc::prctl(libc::PR_SET_SECUREBITS, 4, 0, 0, 0));
-                ok("PR_SET_NO_NEW_PRIVS", libc::prctl(libc::PR_SET_NO_NEW_PRIVS, 1, 0, 0, 0));
-            }
+            ok("setfsuid", unsafe { libc::syscall(libc::SYS_setfsuid, 77) });
+            ok("PR_CAPBSET_DROP", prctl(libc::PR_CAPBSET_DROP, 22, 0));
+            ok("PR_SET_SECUREBITS", prctl(libc::PR_SET_SECUREBITS, 4, 0));
+            ok("PR_SET_NO_NEW_PRIVS", prctl(libc::PR_SET_NO_NEW_PRIVS, 1, 0));
         }),
     ];
     let before = all();

@@ -1,7 +1,9 @@
 //! Processes that share what threads share, and threads that do not (clone(2), unshare(2)).
 
-use crate::calls::{PAGE, PRIVATE, RW, SHARED, end_of, map, ok, status};
+use crate::calls::{PAGE, RW, SHARED, anonymous, end_of, fork, map, ok, status, tid};
 use crate::{Meeting, same, wait_until};
+use linux::wait::kill;
+use nix::sched::{CloneFlags, unshare};
 use std::sync::atomic::{AtomicI32, AtomicU64, Ordering::SeqCst};
 use std::sync::{Arc, Barrier};
 
@@ -23,7 +25,7 @@ static WORD: AtomicU64 = AtomicU64::new(1);
 const STACK: usize = 16;
 
 fn make(slot: &Slot, flags: i32) -> i32 {
-    let stack = map(0, STACK, RW, PRIVATE, -1);
+    let stack = anonymous(STACK);
     let arg = (&raw const *slot).cast_mut().cast();
     // SAFETY: `work` runs on its own stack, and uses nothing of this program but what is shared on purpose.
     unsafe { libc::clone(work, stack.add(STACK * PAGE).cast(), flags | libc::SIGCHLD, arg) }
@@ -38,8 +40,7 @@ extern "C" fn work(slot: *mut libc::c_void) -> i32 {
         // SAFETY: as above; `make` only maps and clones.
         make(unsafe { &*(slot.bears.0 as *const Slot) }, slot.bears.1);
     }
-    // SAFETY: no pointers.
-    slot.pid.store(unsafe { libc::syscall(libc::SYS_gettid) } as i32, SeqCst);
+    slot.pid.store(tid(), SeqCst);
     loop {
         slot.beats.fetch_add(1, SeqCst);
         slot.word.store(WORD.load(SeqCst), SeqCst);
@@ -110,8 +111,7 @@ pub fn processes(meeting: &Meeting) {
     // Grandchildren come first: their parents are killed too.
     for n in [6, 7, 0, 1, 2, 3, 4, 5] {
         let pid = slots[n].pid.load(SeqCst);
-        // SAFETY: no pointers.
-        unsafe { libc::kill(pid, libc::SIGKILL) };
+        let _ = kill(pid, libc::SIGKILL);
         if n < 6 {
             end_of(pid);
         }
@@ -127,8 +127,7 @@ fn here() -> (std::path::PathBuf, u32) {
 
 /// Takes this thread to a directory of its own, with a umask of its own.
 fn go_apart(dir: &std::path::Path, umask: u32) {
-    // SAFETY: no pointers.
-    ok("unshare", unsafe { libc::unshare(libc::CLONE_FS) });
+    unshare(CloneFlags::CLONE_FS).expect("unshare");
     std::fs::create_dir_all(dir).expect("makes a directory");
     std::env::set_current_dir(dir).expect("goes there");
     // SAFETY: no pointers.
@@ -191,13 +190,11 @@ pub fn leaderless(meeting: &Meeting) {
         while zombie().0 != "Z" {
             std::thread::sleep(std::time::Duration::from_millis(2));
         }
-        // SAFETY: the child does nothing but wait for its end.
-        let child = ok("fork", unsafe { libc::fork() });
-        if child == 0 {
+        let child = fork(|| {
             loop {
                 std::thread::sleep(std::time::Duration::from_secs(60));
             }
-        }
+        });
         LEADER_GONE.store(true, SeqCst);
         let other = std::thread::spawn(|| {
             while LEADER_GONE.load(SeqCst) {
@@ -212,8 +209,7 @@ pub fn leaderless(meeting: &Meeting) {
         same("threads", threads(), count);
         LEADER_GONE.store(false, SeqCst);
         other.join().expect("ends");
-        // SAFETY: no pointers.
-        unsafe { libc::kill(child, libc::SIGKILL) };
+        let _ = kill(child, libc::SIGKILL);
         end_of(child);
         if super::FAILURES.load(SeqCst) > 0 {
             std::process::exit(1);

@@ -1,6 +1,6 @@
 //! Masks, actions, pending signals and their order, and a handler on an alternate stack.
 
-use crate::calls::{block, fill, is_filled, ok, set_of};
+use crate::calls::{alternate_stack, block, fill, handle, is_filled, millis, ok, raise, set_of, take_signal};
 use crate::{Meeting, fail, same};
 use std::mem::zeroed;
 use std::ptr::null_mut;
@@ -10,17 +10,6 @@ static SEEN: AtomicI32 = AtomicI32::new(0);
 
 extern "C" fn count(_signal: i32) {
     SEEN.fetch_add(1, Ordering::SeqCst);
-}
-
-fn handle(signal: i32, flags: i32) {
-    // SAFETY: the handler only adds to an atomic.
-    unsafe {
-        let mut action: libc::sigaction = zeroed();
-        action.sa_sigaction = count as *const () as usize;
-        action.sa_flags = flags;
-        action.sa_mask = set_of(&[libc::SIGHUP]);
-        ok("sigaction", libc::sigaction(signal, &raw const action, null_mut()));
-    }
 }
 
 fn action(signal: i32) -> (usize, i32, bool) {
@@ -44,21 +33,16 @@ fn queue(signal: i32, value: usize) {
 
 /// Takes a pending signal: number, code, value, sender.
 fn take(signals: &[i32]) -> Option<(i32, i32, usize, i32)> {
-    let set = set_of(signals);
-    let none = libc::timespec { tv_sec: 0, tv_nsec: 0 };
-    // SAFETY: all outlive the call; the fields read are those of queued signals.
-    unsafe {
-        let mut info: libc::siginfo_t = zeroed();
-        let got = libc::sigtimedwait(&raw const set, &raw mut info, &raw const none);
-        (got > 0).then(|| (got, info.si_code, info.si_value().sival_ptr as usize, info.si_pid()))
-    }
+    let info = take_signal(&set_of(signals), millis(0))?;
+    // SAFETY: the fields read are those of queued signals.
+    Some(unsafe { (info.si_signo, info.si_code, info.si_value().sival_ptr as usize, info.si_pid()) })
 }
 
 pub fn run(meeting: &Meeting) {
     let (first, second) = (libc::SIGRTMIN() + 1, libc::SIGRTMIN() + 2);
     block(&[first, second, libc::SIGTERM, libc::SIGUSR2]);
-    handle(libc::SIGUSR1, libc::SA_RESTART | libc::SA_NODEFER);
-    handle(libc::SIGUSR2, 0);
+    handle(libc::SIGUSR1, count, libc::SA_RESTART | libc::SA_NODEFER, &[libc::SIGHUP]);
+    handle(libc::SIGUSR2, count, 0, &[libc::SIGHUP]);
     // SAFETY: ignoring has no handler.
     unsafe { libc::signal(libc::SIGPIPE, libc::SIG_IGN) };
     for n in 0..40 {
@@ -89,8 +73,7 @@ pub fn run(meeting: &Meeting) {
     // SAFETY: `open` outlives the call.
     unsafe { libc::pthread_sigmask(libc::SIG_UNBLOCK, &raw const open, null_mut()) };
     same("one handler has run", SEEN.load(Ordering::SeqCst), 1);
-    // SAFETY: to ourselves.
-    unsafe { libc::raise(libc::SIGUSR1) };
+    raise(libc::SIGUSR1);
     same("two handlers have run", SEEN.load(Ordering::SeqCst), 2);
 }
 
@@ -105,13 +88,7 @@ extern "C" fn on_stack(_signal: i32) {
     if !is_filled(room.as_ptr().cast(), 8192, 3) {
         fail("the alternate stack's contents");
     }
-    // SAFETY: asks only.
-    let flags = unsafe {
-        let mut stack: libc::stack_t = zeroed();
-        ok("sigaltstack", libc::sigaltstack(std::ptr::null(), &raw mut stack));
-        stack.ss_flags
-    };
-    same("on the alternate stack", flags, libc::SS_ONSTACK);
+    same("on the alternate stack", alternate_stack().ss_flags, libc::SS_ONSTACK);
     SEEN.fetch_add(10, Ordering::SeqCst);
 }
 
@@ -120,25 +97,14 @@ pub fn on_alternate_stack(meeting: &Meeting) {
     let mut room = vec![0u8; 256 << 10];
     let at = room.as_mut_ptr();
     let stack = libc::stack_t { ss_sp: at.cast(), ss_flags: 0, ss_size: room.len() };
-    // SAFETY: the stack outlives its use; the handler is as above.
-    unsafe {
-        ok("sigaltstack", libc::sigaltstack(&raw const stack, null_mut()));
-        let mut action: libc::sigaction = zeroed();
-        action.sa_sigaction = on_stack as *const () as usize;
-        action.sa_flags = libc::SA_ONSTACK;
-        ok("sigaction", libc::sigaction(libc::SIGUSR1, &raw const action, null_mut()));
-        libc::raise(libc::SIGUSR1);
-        let mut found: libc::stack_t = zeroed();
-        ok("sigaltstack", libc::sigaltstack(std::ptr::null(), &raw mut found));
-        same(
-            "the alternate stack",
-            (found.ss_sp as usize, found.ss_size, found.ss_flags),
-            (at as usize, 256 << 10, 0),
-        );
-    }
+    // SAFETY: the stack outlives its use.
+    ok("sigaltstack", unsafe { libc::sigaltstack(&raw const stack, null_mut()) });
+    handle(libc::SIGUSR1, on_stack, libc::SA_ONSTACK, &[]);
+    raise(libc::SIGUSR1);
+    let found = alternate_stack();
+    same("the alternate stack", (found.ss_sp.cast(), found.ss_size, found.ss_flags), (at, 256 << 10, 0));
     same("the handler has returned", SEEN.load(Ordering::SeqCst), 10);
-    handle(libc::SIGUSR2, libc::SA_ONSTACK);
-    // SAFETY: to ourselves.
-    unsafe { libc::raise(libc::SIGUSR2) };
+    handle(libc::SIGUSR2, count, libc::SA_ONSTACK, &[libc::SIGHUP]);
+    raise(libc::SIGUSR2);
     same("and runs again", SEEN.load(Ordering::SeqCst), 11);
 }

@@ -1,7 +1,7 @@
 //! Settings that no file of `/proc` tells: those of the process, and those of a thread that has others.
 
-use crate::calls::{PAGE, PRIVATE, RW, flags_of, map, ok, prctl};
-use crate::{Meeting, same};
+use crate::calls::{PAGE, PRIVATE, RW, anonymous, flags_of, ok, prctl};
+use crate::{Meeting, same, same_each};
 use std::sync::mpsc::channel;
 
 /// Constants of linux/prctl.h.
@@ -49,7 +49,7 @@ fn locked(at: *const u8) -> String {
 }
 
 pub fn run(meeting: &Meeting) {
-    let bound = map(0, 8, RW, PRIVATE, -1);
+    let bound = anonymous(8);
     let node = 1u64;
     // SAFETY: this test's mapping, and a mask that outlives the calls.
     unsafe {
@@ -86,7 +86,7 @@ pub fn run(meeting: &Meeting) {
     let group = std::fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
     let describe = || {
         let mut all = of_thread();
-        let fresh = map(0, 4, RW, PRIVATE, -1);
+        let fresh = anonymous(4);
         // SAFETY: asks for memory that can be written and executed; made above, and given back.
         let both = unsafe {
             let got = libc::mmap(std::ptr::null_mut(), PAGE, RW | libc::PROT_EXEC, PRIVATE, -1, 0);
@@ -103,13 +103,9 @@ pub fn run(meeting: &Meeting) {
     let before = describe();
     assert_eq!(before[3..5], ["fresh memory is lolf", "writable code false, mdwe 1"]);
     meeting.pause();
-    for (found, wanted) in describe().into_iter().zip(before) {
-        same("a setting", found, wanted);
-    }
+    same_each("a setting", describe(), before);
     same("control groups", std::fs::read_to_string("/proc/self/cgroup").unwrap_or_default(), group);
     drop(let_go);
     let (before, after) = other.join().expect("ends");
-    for (found, wanted) in after.into_iter().zip(before) {
-        same("a setting of a thread", found, wanted);
-    }
+    same_each("a setting of a thread", after, before);
 }

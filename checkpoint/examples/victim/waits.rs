@@ -1,8 +1,9 @@
 //! Waits until a time and for locks that the freeze interrupts.
 
 use crate::calls::{millis, now, time_on};
-use crate::restart::{UP, WAIT, end_on, errno, pause_while_all_wait, waits, waits_at_least, watch_gaps};
+use crate::restart::{UP, WAIT, end_on, pause_while_all_wait, waits, waits_at_least, watch_gaps};
 use crate::{Meeting, fail, join, same, wait_until};
+use nix::errno::Errno;
 use std::mem::zeroed;
 use std::ptr::{null, null_mut};
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -54,7 +55,7 @@ fn deadlines() -> Vec<JoinHandle<()>> {
                 libc::pthread_mutex_init(&raw mut mutex, null());
                 libc::pthread_mutex_lock(&raw mut mutex);
                 let got = libc::pthread_mutex_timedlock(&raw mut mutex, &end_on(libc::CLOCK_REALTIME));
-                *libc::__errno_location() = got;
+                Errno::set_raw(got);
                 -i64::from(got != 0)
             }
         }),
@@ -98,7 +99,7 @@ fn locks(dir: &std::path::Path) -> (Vec<JoinHandle<()>>, Vec<std::fs::File>) {
 
 /// Waits with a time-out of the socket's own. The time-out begins anew after a restore, is as long as before, and ends
 /// as it should.
-fn sockets() -> Vec<JoinHandle<()>> {
+fn socket() -> JoinHandle<()> {
     let mut ends = [0; 2];
     let limit = libc::timeval { tv_sec: WAIT / 1000, tv_usec: 0 };
     // SAFETY: room for two; the limit outlives the call.
@@ -108,16 +109,16 @@ fn sockets() -> Vec<JoinHandle<()>> {
         libc::setsockopt(ends[0], libc::SOL_SOCKET, libc::SO_RCVTIMEO, (&raw const limit).cast(), length);
     }
     let begun = now();
-    vec![std::thread::spawn(move || {
+    std::thread::spawn(move || {
         UP.fetch_add(1, Ordering::SeqCst);
         let mut byte = 0u8;
         // SAFETY: room for one byte.
         let got = unsafe { libc::recv(ends[0], (&raw mut byte).cast(), 1, 0) };
-        same("recv with a time-out", (got, errno()), (-1, libc::EAGAIN));
+        same("recv with a time-out", (got, Errno::last_raw()), (-1, libc::EAGAIN));
         if now() - begun < WAIT as f64 / 1000.0 {
             fail("recv has ended early");
         }
-    })]
+    })
 }
 
 /// Waits until a given time, for locks and for a socket, all of which the freeze interrupts.
@@ -126,7 +127,7 @@ pub fn run(meeting: &Meeting) {
     let mut threads = deadlines();
     let (waiting, held) = locks(&meeting.dir);
     threads.extend(waiting);
-    threads.extend(sockets());
+    threads.push(socket());
     pause_while_all_wait(threads.len(), meeting);
     // The waiting threads get their locks at this point.
     drop(held);

@@ -1,10 +1,11 @@
 //! Asynchronous I/O contexts (io_setup(2)): idle ones, ones with events that nobody has taken, and ones with requests
 //! in flight.
 
-use crate::calls::{PAGE, PRIVATE, RW, end_of, map, ok};
+use crate::calls::{PAGE, THIS_THREAD, anonymous, end_of, ok, run_on};
 use crate::{Meeting, fail, same, wait_until};
+use nix::sched::{sched_getaffinity, sched_setaffinity};
 use std::fs::{File, OpenOptions};
-use std::io::Error;
+use std::io::{Error, Read, Write};
 use std::os::fd::{AsRawFd, FromRawFd};
 use std::os::unix::fs::OpenOptionsExt;
 
@@ -68,9 +69,8 @@ impl Context {
         if self.takes(request) {
             return;
         }
-        let (error, before) = (Error::last_os_error(), affinity());
-        let taken = (0..64).any(|cpu| set_affinity(&only(cpu)) && self.takes(request));
-        same("its CPUs again", set_affinity(&before), true);
+        let error = Error::last_os_error();
+        let taken = on_any_cpu(|| self.takes(request));
         assert!(taken, "io_submit: {error}");
     }
 
@@ -141,15 +141,13 @@ fn poll(context: Context, of: &File, data: u64) {
     context.submit(&Request { data, opcode: POLL, fd, buffer, ..Request::default() });
 }
 
-fn add_one(to: &File) {
-    use std::io::Write;
-    (&mut &*to).write_all(&1u64.to_ne_bytes()).expect("an eventfd takes it");
+fn add_one(mut to: &File) {
+    to.write_all(&1u64.to_ne_bytes()).expect("an eventfd takes it");
 }
 
-fn number_of(from: &File) -> u64 {
-    use std::io::Read;
+fn number_of(mut from: &File) -> u64 {
     let mut number = [0; 8];
-    (&mut &*from).read_exact(&mut number).expect("an eventfd gives it");
+    from.read_exact(&mut number).expect("an eventfd gives it");
     u64::from_ne_bytes(number)
 }
 
@@ -164,7 +162,7 @@ fn drain(what: &str, context: Context, first: u64, count: usize) {
 
 /// Writes and reads a file directly, with a notification.
 fn direct(context: Context, file: &File) {
-    let page = map(0, 1, RW, PRIVATE, -1);
+    let page = anonymous(1);
     let told = eventfd();
     let (fd, buffer, notified) = (file.as_raw_fd(), page as u64, told.as_raw_fd());
     let request = |data, opcode| Request {
@@ -199,36 +197,22 @@ fn direct_file(meeting: &Meeting) -> File {
 
 /// Submits as many reads as a context takes, with the data from `first` on.
 fn fill_up(context: Context, file: &File, first: u64) -> usize {
-    let before = affinity();
     let mut count = 0;
-    for cpu in 0..64 {
-        while set_affinity(&only(cpu)) && context.takes(&nothing(file, first + count)) {
+    on_any_cpu(|| {
+        while context.takes(&nothing(file, first + count)) {
             count += 1;
         }
-    }
-    same("its CPUs again", set_affinity(&before), true);
+        false
+    });
     count as usize
 }
 
-type Affinity = [u64; 16];
-
-fn only(cpu: u32) -> Affinity {
-    let mut mask = Affinity::default();
-    mask[0] = 1 << cpu;
-    mask
-}
-
-fn affinity() -> Affinity {
-    let mut mask = Affinity::default();
-    // SAFETY: the mask has the length that is said.
-    let got = unsafe { libc::sched_getaffinity(0, size_of::<Affinity>(), (&raw mut mask).cast()) };
-    ok("sched_getaffinity", got);
-    mask
-}
-
-fn set_affinity(mask: &Affinity) -> bool {
-    // SAFETY: the mask has the length that is said.
-    unsafe { libc::sched_setaffinity(0, size_of::<Affinity>(), (&raw const *mask).cast()) == 0 }
+/// Tries something on one CPU after the other, until it returns true. The thread has its CPUs again afterwards.
+fn on_any_cpu(mut attempt: impl FnMut() -> bool) -> bool {
+    let before = sched_getaffinity(THIS_THREAD).expect("sched_getaffinity");
+    let done = (0..64).any(|cpu| run_on(cpu) && attempt());
+    same("its CPUs again", sched_setaffinity(THIS_THREAD, &before), Ok(()));
+    done
 }
 
 pub fn run(meeting: &Meeting) {
@@ -309,7 +293,7 @@ pub fn busy(meeting: &Meeting) {
     const AT_ONCE: u64 = 8;
     let (file, context) = (direct_file(meeting), Context::new(64));
     let length = PAGE * AT_ONCE as usize;
-    let pages = map(0, length / PAGE, RW, PRIVATE, -1);
+    let pages = anonymous(length / PAGE);
     meeting.tell_ready();
     let mut round = 0u64;
     while !meeting.dir.join("go").exists() {

@@ -1,7 +1,9 @@
 //! Explicit huge pages (hugetlb): in every kind of mapping, shared between processes, and pages that were never
 //! allocated.
 
-use crate::calls::{PAGE, PRIVATE, RW, SHARED, advise, end_of, fill, is_filled, map, ok, protect};
+use crate::calls::{
+    PAGE, PRIVATE, RW, SHARED, advise, end_of, fill, fork, is_filled, map, ok, protect, unmap,
+};
 use crate::{Meeting, fail, same, wait_until};
 use std::fs::File;
 use std::os::fd::{AsRawFd, FromRawFd};
@@ -26,8 +28,7 @@ fn part(file: &File, first: usize, pages: usize, flags: i32) -> *mut u8 {
 }
 
 fn page(at: *mut u8, number: usize) -> *mut u8 {
-    // SAFETY: the callers stay within their mappings.
-    unsafe { at.add(number * HUGE) }
+    at.wrapping_add(number * HUGE)
 }
 
 /// Makes the kernel allocate a page, which stays zero.
@@ -100,8 +101,7 @@ pub fn run(meeting: &Meeting) {
     fill(page(private, 5), HUGE, 3);
     protect(page(private, 3), HUGE / PAGE, libc::PROT_READ);
     protect(page(private, 5), HUGE / PAGE, libc::PROT_NONE);
-    // SAFETY: a page of that mapping, which nothing uses.
-    ok("munmap", unsafe { libc::munmap(page(private, 4).cast(), HUGE) });
+    unmap(page(private, 4), HUGE / PAGE);
     let unreserved = huge(16, PRIVATE | libc::MAP_NORESERVE);
     fill(page(unreserved, 7), HUGE, 4);
     advise(unreserved, 16 * HUGE / PAGE, libc::MADV_DONTFORK);
@@ -119,8 +119,7 @@ pub fn run(meeting: &Meeting) {
     let closed = memfd(3);
     let while_open = part(&closed, 0, 3, libc::MAP_SHARED | libc::MAP_NORESERVE);
     fill(page(while_open, 2), HUGE, 8);
-    // SAFETY: that mapping, which nothing uses any more.
-    ok("munmap", unsafe { libc::munmap(while_open.cast(), 3 * HUGE) });
+    unmap(while_open, 3 * HUGE / PAGE);
     seal(&closed, libc::F_SEAL_WRITE | libc::F_SEAL_SEAL);
     let segment = segment();
     fill(segment, HUGE / 2, 9);
@@ -210,19 +209,15 @@ fn check_pages(who: &str, at: *mut u8, own: &[(usize, u64)], gone: Option<usize>
 
 /// Starts a process that prepares, waits, checks itself and ends. Only the parent returns, with the PID.
 fn member(progress: &Progress, who: usize, prepare: impl FnOnce(), check: impl FnOnce()) -> u32 {
-    // SAFETY: this program has one thread.
-    let pid = ok("fork", unsafe { libc::fork() });
-    if pid > 0 {
-        return pid as u32;
-    }
-    prepare();
-    progress.pids[who].store(std::process::id(), SeqCst);
-    progress.ready.fetch_add(1, SeqCst);
-    wait_until("the word to go on", || progress.go.load(SeqCst) == 1);
-    check();
-    progress.checked.fetch_add(1, SeqCst);
-    let failed = crate::FAILURES.load(SeqCst) > 0;
-    std::process::exit(i32::from(failed));
+    fork(|| {
+        prepare();
+        progress.pids[who].store(std::process::id(), SeqCst);
+        progress.ready.fetch_add(1, SeqCst);
+        wait_until("the word to go on", || progress.go.load(SeqCst) == 1);
+        check();
+        progress.checked.fetch_add(1, SeqCst);
+        crate::FAILURES.load(SeqCst) == 0
+    }) as u32
 }
 
 /// Three generations with pages in common, which use up the whole pool: nobody may copy memory.

@@ -5,8 +5,11 @@ pub(super) mod huge_pages;
 pub(super) mod pkeys;
 pub(super) mod stacks;
 
-use crate::calls::{PAGE, PRIVATE, RW, SHARED, advise, fill, flags_of, is_filled, map, ok, protect, status};
-use crate::{Meeting, fail, same};
+use crate::calls::{
+    PAGE, PRIVATE, RW, SHARED, advise, anonymous, at, fill, flags_of, is_filled, map, ok, protect, status,
+    unmap,
+};
+use crate::{Meeting, fail, same, same_each};
 use std::os::fd::AsRawFd;
 
 /// Reads `/proc/self/maps` into memory that is there already, so that the read changes nothing.
@@ -27,12 +30,11 @@ fn merged(maps: &str) -> Vec<(u64, u64, String)> {
         let hex = |text: &str| u64::from_str_radix(text, 16).expect("hexadecimal");
         let (start, end) = words[0].split_once('-').expect("a range");
         let (start, end, offset) = (hex(start), hex(end), hex(words[2]));
-        let rest = format!("{} {} {}", words[1], offset.wrapping_sub(start), words[3..].join(" "));
         // The kernel gives shared memory a new number whenever it is made.
         let rest = if words[4] == "0" || words.get(5) == Some(&"/dev/zero") {
             format!("{} {}", words[1], words[5..].join(" "))
         } else {
-            rest
+            format!("{} {} {}", words[1], offset.wrapping_sub(start), words[3..].join(" "))
         };
         match out.last_mut() {
             Some(last) if last.1 == start && last.2 == rest => last.1 = end,
@@ -51,18 +53,14 @@ fn descend(depth: u64) -> u64 {
 }
 
 pub fn run(meeting: &Meeting) {
-    let private = map(0, 2048, RW, PRIVATE, -1);
+    let private = anonymous(2048);
     fill(private, 2048 * PAGE, 1);
-    // SAFETY: all within that mapping, and nothing else uses it.
-    let (hole, guard, constant) =
-        unsafe { (private.add(100 * PAGE), private.add(200 * PAGE), private.add(300 * PAGE)) };
-    // SAFETY: as above.
-    ok("munmap", unsafe { libc::munmap(hole.cast(), PAGE) });
+    let (hole, guard, constant) = (at(private, 100), at(private, 200), at(private, 300));
+    unmap(hole, 1);
     protect(guard, 4, libc::PROT_NONE);
     protect(constant, 4, libc::PROT_READ);
     let sparse = map(0, 4096, RW, PRIVATE | libc::MAP_NORESERVE, -1);
-    // SAFETY: within the mapping.
-    fill(unsafe { sparse.add(4000 * PAGE) }, PAGE, 2);
+    fill(at(sparse, 4000), PAGE, 2);
 
     let shared = map(0, 16, RW, SHARED, -1);
     fill(shared, 16 * PAGE, 3);
@@ -83,22 +81,20 @@ pub fn run(meeting: &Meeting) {
     let of_file = std::fs::File::open(&path).expect("opens");
     let shared_file = map(0, 16, libc::PROT_READ, libc::MAP_SHARED, of_file.as_raw_fd());
     drop(of_file);
-    // SAFETY: pages of the private mapping above.
-    unsafe {
-        fill(copied.add(3 * PAGE), PAGE, 5);
-        copied.add(5 * PAGE).write_bytes(0, PAGE);
-        fill(copied.add(6 * PAGE), PAGE, 6);
-        protect(copied.add(6 * PAGE), 1, libc::PROT_READ);
-    }
-    let huge = map(0, 4096, RW, PRIVATE, -1);
+    fill(at(copied, 3), PAGE, 5);
+    // SAFETY: a page of the private mapping above.
+    unsafe { at(copied, 5).write_bytes(0, PAGE) };
+    fill(at(copied, 6), PAGE, 6);
+    protect(at(copied, 6), 1, libc::PROT_READ);
+    let huge = anonymous(4096);
     advise(huge, 4096, libc::MADV_HUGEPAGE);
     fill(huge, 4096 * PAGE, 7);
-    let advised = map(0, 8, RW, PRIVATE, -1);
+    let advised = anonymous(8);
     // Other flags than its neighbours' keep this range a mapping of its own.
     advise(advised, 8, libc::MADV_DONTFORK);
     advise(advised, 8, libc::MADV_DONTDUMP);
     advise(advised, 8, libc::MADV_NOHUGEPAGE);
-    let locked = map(0, 8, RW, PRIVATE, -1);
+    let locked = anonymous(8);
     // SAFETY: the mapping just made.
     ok("mlock", unsafe { libc::mlock(locked.cast(), 8 * PAGE) });
     descend(10);
@@ -115,29 +111,23 @@ pub fn run(meeting: &Meeting) {
     same("the heap's end", unsafe { libc::sbrk(0) } as usize, heap_end);
     let after = maps(&mut buffer);
     let (after, before) = (merged(&after), merged(&before));
-    for (found, wanted) in after.iter().zip(&before) {
-        same("a line of the map", found, wanted);
-    }
     same("mappings", after.len(), before.len());
+    same_each("a line of the map", after, before);
     same("flags", [flags_of(huge), flags_of(advised), flags_of(locked), status("VmLck")], wanted);
 
     let intact = |from: usize, pages: usize| {
         // The pattern depends on the position in the whole mapping.
-        let scratch = map(0, 2048, RW, PRIVATE, -1);
+        let scratch = anonymous(2048);
         fill(scratch, 2048 * PAGE, 1);
         // SAFETY: both are mapped and readable over that length.
-        let equal = unsafe {
-            libc::memcmp(private.add(from * PAGE).cast(), scratch.add(from * PAGE).cast(), pages * PAGE) == 0
-        };
-        // SAFETY: made above.
-        unsafe { libc::munmap(scratch.cast(), 2048 * PAGE) };
+        let equal =
+            unsafe { libc::memcmp(at(private, from).cast(), at(scratch, from).cast(), pages * PAGE) == 0 };
+        unmap(scratch, 2048);
         equal
     };
     protect(guard, 4, libc::PROT_READ);
     same("private memory", [intact(0, 100), intact(101, 1947)], [true; 2]);
-    // SAFETY: within the mapping.
-    let far = unsafe { sparse.add(4000 * PAGE) };
-    same("sparse memory", is_filled(far, PAGE, 2), true);
+    same("sparse memory", is_filled(at(sparse, 4000), PAGE, 2), true);
     // SAFETY: within the mapping.
     same("its zeros", unsafe { sparse.read() }, 0);
     same("shared memory", is_filled(again, 16 * PAGE, 3), true);

@@ -1,6 +1,6 @@
 //! Protection keys (pkeys(7)), execute-only memory, and code that is written and then protected.
 
-use crate::calls::{PAGE, PRIVATE, RW, SHARED, end_of, fill, is_filled, map, ok};
+use crate::calls::{PAGE, RW, SHARED, anonymous, end_of, fill, fork, is_filled, map, ok};
 use crate::{Meeting, same, wait_until};
 use std::arch::asm;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -66,7 +66,7 @@ pub fn run(meeting: &Meeting, family: bool) {
     let [first, closed, freed, constant] =
         [allocate(0), allocate(NO_ACCESS), allocate(0), allocate(NO_WRITE)];
     assert_eq!([first, closed, freed, constant], [1, 2, 3, 4], "this CPU has protection keys");
-    let memory: Vec<*mut u8> = (0..4).map(|_| map(0, 8, RW, PRIVATE, -1)).collect();
+    let memory: Vec<*mut u8> = (0..4).map(|_| anonymous(8)).collect();
     let shared = map(0, 4, RW, SHARED, -1);
     set_pkru(0);
     for (n, &at) in memory.iter().chain([&shared]).enumerate() {
@@ -84,8 +84,7 @@ pub fn run(meeting: &Meeting, family: bool) {
         unsafe { std::ptr::copy_nonoverlapping(code.as_ptr(), at, code.len()) };
     }
     protect(memory[2], libc::PROT_EXEC, constant);
-    // SAFETY: pages that this test has mapped.
-    ok("mprotect", unsafe { libc::mprotect(memory[3].cast(), 4 * PAGE, libc::PROT_EXEC) });
+    crate::calls::protect(memory[3], 4, libc::PROT_EXEC);
     let rights = pkru() | 1 << (2 * closed) | 2 << (2 * constant) | 3 << 20;
     set_pkru(rights);
     let other = std::thread::spawn(move || {
@@ -98,7 +97,7 @@ pub fn run(meeting: &Meeting, family: bool) {
     let before = keys();
     let free_before = free_keys();
     set_pkru(rights);
-    let child = if family { Some(child(meeting, memory[0], closed)) } else { None };
+    let child = family.then(|| child(meeting, memory[0], closed));
     meeting.pause();
     same("PKRU", pkru(), rights & !3);
     same("keys", keys(), before);
@@ -122,23 +121,20 @@ pub fn run(meeting: &Meeting, family: bool) {
 /// Starts a child that allocates one more key and frees another. It gives its copy of the memory at `at` a key of its
 /// own.
 fn child(meeting: &Meeting, at: *mut u8, freed: i64) -> i32 {
-    // SAFETY: the child uses this program's memory by itself: there is a thread, which holds no lock.
-    let pid = ok("fork", unsafe { libc::fork() });
-    if pid != 0 {
-        wait_until("the child is not ready", || meeting.dir.join("child").exists());
-        return pid;
-    }
-    // Key 3 is the lowest one that is free.
-    let own = allocate(0);
-    protect(at, libc::PROT_READ, own);
-    free(freed);
-    let (before, free_before, rights) = (keys(), free_keys(), 0x0055_5540);
-    set_pkru(rights);
-    std::fs::write(meeting.dir.join("child"), b"").expect("tells that it is ready");
-    meeting.await_go();
-    let mut good = pkru() == rights && keys() == before && free_keys() == free_before;
-    set_pkru(0);
-    good &= is_filled(at, 4 * PAGE, 0);
-    // SAFETY: ends this process and nothing else.
-    unsafe { libc::_exit(i32::from(!good)) }
+    // There is another thread, which holds no lock.
+    let pid = fork(|| {
+        // Key 3 is the lowest one that is free.
+        let own = allocate(0);
+        protect(at, libc::PROT_READ, own);
+        free(freed);
+        let (before, free_before, rights) = (keys(), free_keys(), 0x0055_5540);
+        set_pkru(rights);
+        std::fs::write(meeting.dir.join("child"), b"").expect("tells that it is ready");
+        meeting.await_go();
+        let good = pkru() == rights && keys() == before && free_keys() == free_before;
+        set_pkru(0);
+        good && is_filled(at, 4 * PAGE, 0)
+    });
+    wait_until("the child is not ready", || meeting.dir.join("child").exists());
+    pid
 }

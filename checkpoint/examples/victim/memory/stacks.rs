@@ -1,6 +1,6 @@
 //! Stacks that grow downwards by themselves (`MAP_GROWSDOWN`, mmap(2)), and the gap that is kept below them.
 
-use crate::calls::{PAGE, PRIVATE, RW, fill, is_filled, map, ok, pipe};
+use crate::calls::{PAGE, PRIVATE, RW, at, fill, is_filled, map, pipe, unmap};
 use crate::{Meeting, same};
 use std::hint::black_box;
 
@@ -14,7 +14,6 @@ const GAP: usize = 256;
 /// A range of address space with one stack and nothing else in it.
 struct Room {
     start: *mut u8,
-    end: *mut u8,
 }
 
 impl Room {
@@ -25,21 +24,16 @@ impl Room {
     }
 
     fn at(start: *mut u8) -> Room {
-        // SAFETY: it was mapped just now, and nobody knows it.
-        unsafe {
-            ok("munmap", libc::munmap(start.cast(), ROOM * PAGE));
-            let end = start.add(ROOM * PAGE);
-            let flags = PRIVATE | libc::MAP_GROWSDOWN | libc::MAP_FIXED_NOREPLACE;
-            let stack = map(end.sub(FIRST * PAGE) as usize, FIRST, RW, flags, -1);
-            assert_eq!(stack, end.sub(FIRST * PAGE), "not there");
-            Room { start, end }
-        }
+        unmap(start, ROOM);
+        let stack = at(start, ROOM - FIRST);
+        let flags = PRIVATE | libc::MAP_GROWSDOWN | libc::MAP_FIXED_NOREPLACE;
+        assert_eq!(map(stack as usize, FIRST, RW, flags, -1), stack, "not there");
+        Room { start }
     }
 
     /// The page that begins `below` pages below the end.
     fn page(&self, below: usize) -> *mut u8 {
-        // SAFETY: within the room.
-        unsafe { self.end.sub(below * PAGE) }
+        at(self.start, ROOM - below)
     }
 
     /// Whether the page can be read. A system call grows a stack as the program itself does, and reports if it cannot.

@@ -1,8 +1,9 @@
 //! Settings that a thread has inherited from its maker, and settings that it has changed itself. Each thread differs in
 //! one thing.
 
-use crate::calls::{ok, prctl, status};
-use crate::{Meeting, same};
+use crate::calls::{alternate_stack, ok, prctl, status};
+use crate::{Meeting, same_each};
+use nix::sched::{CloneFlags, unshare};
 use std::sync::{Arc, Barrier};
 
 const PR_GET_TID_ADDRESS: i32 = 40;
@@ -33,10 +34,9 @@ fn describe() -> Vec<String> {
     let mut all: Vec<String> = STATUS.iter().map(|key| format!("{key} {}", status(key))).collect();
     let (mut tsc, mut address, mut mode, mut nodes) = (0i32, 0u64, 0i32, [0u64; 16]);
     let (mut head, mut length) = (0u64, 0u64);
+    let stack = alternate_stack();
     // SAFETY: everything outlives the calls; 1024 bits are there.
     unsafe {
-        let mut stack: libc::stack_t = std::mem::zeroed();
-        ok("sigaltstack", libc::sigaltstack(std::ptr::null(), &raw mut stack));
         ok("PR_GET_TSC", libc::prctl(libc::PR_GET_TSC, &raw mut tsc, 0, 0, 0));
         // Some kernels do not have this option.
         libc::prctl(PR_GET_TID_ADDRESS, &raw mut address, 0, 0, 0);
@@ -54,8 +54,7 @@ fn describe() -> Vec<String> {
 }
 
 fn name(name: &std::ffi::CStr) {
-    // SAFETY: a text with its NUL.
-    ok("PR_SET_NAME", unsafe { libc::prctl(libc::PR_SET_NAME, name.as_ptr()) });
+    nix::sys::prctl::set_name(name).expect("PR_SET_NAME");
 }
 
 fn set(way: &str) {
@@ -101,15 +100,12 @@ fn inheriting_thread(way: &'static str, barrier: Arc<Barrier>) {
     let before = describe();
     barrier.wait();
     barrier.wait();
-    for (found, wanted) in describe().into_iter().zip(before) {
-        same(way, found, wanted);
-    }
+    same_each(way, describe(), before);
 }
 
 /// Two threads with a directory that is not the leader's. The first one has made the second.
 fn apart(barrier: Arc<Barrier>) {
-    // SAFETY: for this thread alone.
-    ok("unshare", unsafe { libc::unshare(libc::CLONE_FS) });
+    unshare(CloneFlags::CLONE_FS).expect("unshare");
     std::env::set_current_dir("/proc").expect("enters /proc");
     name(c"apart");
     prctl(libc::PR_SET_TIMERSLACK, 77_777, 0);
@@ -142,9 +138,7 @@ pub fn run(meeting: &Meeting, differs: bool) {
     let before = describe();
     barrier.wait();
     meeting.pause();
-    for (found, wanted) in describe().into_iter().zip(before) {
-        same("the leader", found, wanted);
-    }
+    same_each("the leader", describe(), before);
     barrier.wait();
     for thread in threads {
         thread.join().expect("a thread ends");

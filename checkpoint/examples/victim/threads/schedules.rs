@@ -1,6 +1,6 @@
 //! Scheduling of threads: policies, priorities, CPUs, I/O priorities and timer slack, with one setting for each thread.
 
-use crate::calls::ok;
+use crate::calls::{ok, run_on};
 use crate::{Meeting, fail, join, same};
 use std::sync::{Arc, Barrier};
 
@@ -67,7 +67,7 @@ impl Schedule {
 /// Changes the setting after which a thread is named; `false`: the kernel refuses it here.
 fn set(name: &str) -> bool {
     let now = Schedule::read();
-    // SAFETY: no pointers but to a set that outlives the call.
+    // SAFETY: no pointers.
     unsafe {
         match name {
             "nice" => Attributes { nice: 7, ..Attributes::new(libc::SCHED_OTHER) }.set(),
@@ -82,11 +82,7 @@ fn set(name: &str) -> bool {
                 let (runtime, deadline, period) = (1_000_000, 10_000_000, 20_000_000);
                 Attributes { runtime, deadline, period, ..Attributes::new(libc::SCHED_DEADLINE) }.set()
             }
-            "cpu" => {
-                let mut set: libc::cpu_set_t = std::mem::zeroed();
-                libc::CPU_SET(now.cpus[now.cpus.len() - 1], &mut set);
-                libc::sched_setaffinity(0, size_of_val(&set), &raw const set) == 0
-            }
+            "cpu" => run_on(now.cpus[now.cpus.len() - 1]),
             "io" => libc::syscall(libc::SYS_ioprio_set, 1, 0, BEST_EFFORT_6) == 0,
             "slack" => libc::prctl(libc::PR_SET_TIMERSLACK, SLACK_NS) == 0,
             _ => false,
