@@ -4,11 +4,10 @@ mod common;
 
 use checkpoint::tracee::{Call, NewThread, Recovered, Tracee, TraceeError, recover};
 use common::own_pids;
-use common::victim::Victim;
+use common::victim::{Victim, frozen};
 use common::wait::{await_call, await_state};
+use linux::wait::kill;
 use nix::errno::Errno;
-use nix::sys::signal::{Signal, kill};
-use nix::unistd::Pid;
 use std::fs;
 use std::io::{BufRead, BufReader};
 use std::process::{Command, Stdio};
@@ -18,12 +17,6 @@ fn idle() -> Victim {
     Victim::ready(
         "signal.signal(signal.SIGUSR1, lambda *_: tell('usr1'))\ntell('ready')\nwhile True: time.sleep(1)",
     )
-}
-
-fn frozen(victim: &Victim) -> Tracee {
-    let mut tracee = Tracee::freeze(victim.pid()).expect("freezes");
-    tracee.install_stub(&[]).expect("stub");
-    tracee
 }
 
 /// A sleep, by a call that Python itself does not make.
@@ -43,7 +36,7 @@ fn results_and_answers_come_in_order_and_no_trace_stays() {
     let look = || (victim.maps(), victim.status("SigBlk"));
     let before = look();
     for _ in 0..100 {
-        let mut tracee = frozen(&victim);
+        let mut tracee = frozen(victim.pid());
         let calls = [
             ask(libc::SYS_getpid),
             Call::must("uname", libc::SYS_uname, [0; 6]).output(0, 390),
@@ -68,7 +61,7 @@ fn results_and_answers_come_in_order_and_no_trace_stays() {
 #[test]
 fn it_stops_where_it_must() {
     let victim = idle();
-    let mut tracee = frozen(&victim);
+    let mut tracee = frozen(victim.pid());
     let fails = Call::must("closing nothing", libc::SYS_close, [9999, 0, 0, 0, 0, 0]);
     let calls = [ask(libc::SYS_getpid), fails, ask(libc::SYS_getpid)];
     let replies = tracee.batch(0, &calls).expect("runs");
@@ -87,7 +80,7 @@ fn it_stops_where_it_must() {
 #[test]
 fn long_batches_go_in_rounds() {
     let victim = idle();
-    let mut tracee = frozen(&victim);
+    let mut tracee = frozen(victim.pid());
     let calls: Vec<Call> = (0..5000)
         .map(|n: u64| {
             // The call returns the bytes that it is given: the mask, unchanged.
@@ -112,7 +105,7 @@ fn long_batches_go_in_rounds() {
 #[test]
 fn structures_may_point_to_bytes() {
     let victim = idle();
-    let mut tracee = frozen(&victim);
+    let mut tracee = frozen(victim.pid());
     let mut iov = [0u8; 32];
     iov[8..16].copy_from_slice(&6u64.to_le_bytes());
     iov[24..32].copy_from_slice(&6u64.to_le_bytes());
@@ -133,7 +126,7 @@ fn threads_run_theirs_at_the_same_time() {
          tell('ready')\ntime.sleep(100)",
     );
     for _ in 0..5 {
-        let mut tracee = frozen(&victim);
+        let mut tracee = frozen(victim.pid());
         assert_eq!(tracee.thread_count(), 151);
         let calls = [ask(libc::SYS_gettid), nap(5), ask(libc::SYS_gettid)];
         let jobs: Vec<(usize, &[Call])> = (0..151).map(|i| (i, calls.as_slice())).collect();
@@ -154,18 +147,18 @@ fn threads_run_theirs_at_the_same_time() {
 fn signals_that_come_meanwhile_are_not_lost() {
     let victim = idle();
     let pid = victim.pid();
-    let mut tracee = frozen(&victim);
+    let mut tracee = frozen(victim.pid());
     let sender = std::thread::spawn(move || {
         await_call(pid, libc::SYS_nanosleep);
-        kill(Pid::from_raw(pid), Signal::SIGUSR1).expect("sends");
-        kill(Pid::from_raw(pid), Signal::SIGSTOP).expect("sends");
+        kill(pid, libc::SIGUSR1).expect("sends");
+        kill(pid, libc::SIGSTOP).expect("sends");
     });
     let calls = [nap(300), ask(libc::SYS_getpid)];
     assert_eq!(tracee.must_all(0, &calls).expect("runs")[1].value, i64::from(pid));
     sender.join().expect("has sent");
     tracee.thaw().expect("thaws");
     await_state(pid, 'T');
-    kill(Pid::from_raw(pid), Signal::SIGCONT).expect("sends");
+    kill(pid, libc::SIGCONT).expect("sends");
     assert_eq!(victim.line(), "usr1");
 }
 
@@ -173,10 +166,10 @@ fn signals_that_come_meanwhile_are_not_lost() {
 fn who_is_killed_meanwhile_has_died() {
     let victim = idle();
     let pid = victim.pid();
-    let mut tracee = frozen(&victim);
+    let mut tracee = frozen(victim.pid());
     let killer = std::thread::spawn(move || {
         await_call(pid, libc::SYS_nanosleep);
-        kill(Pid::from_raw(pid), Signal::SIGKILL).expect("sends");
+        kill(pid, libc::SIGKILL).expect("sends");
     });
     let error = tracee.must_all(0, &[nap(900), ask(libc::SYS_pause)]).expect_err("dies");
     assert!(matches!(error, TraceeError::Died { .. }), "{error}");
@@ -188,7 +181,7 @@ fn a_leader_that_is_killed_in_a_single_call_has_died() {
     let victim = Victim::ready(
         "import threading\nthreading.Thread(target=time.sleep, args=[999]).start()\ntell('ready')",
     );
-    let mut tracee = frozen(&victim);
+    let mut tracee = frozen(victim.pid());
     let error = tracee
         .syscall(0, libc::SYS_kill, [victim.pid() as u64, libc::SIGKILL as u64, 0, 0, 0, 0])
         .expect_err("dies");
@@ -202,8 +195,7 @@ const TO_BE_KILLED: &str = "CHECKPOINT_TEST_BATCH_IN";
 #[test]
 fn tracer_to_be_killed() {
     let Some(pid) = std::env::var(TO_BE_KILLED).ok().and_then(|pid| pid.parse().ok()) else { return };
-    let mut tracee = Tracee::freeze(pid).expect("freezes");
-    tracee.install_stub(&[]).expect("stub");
+    let mut tracee = frozen(pid);
     let calls: Vec<Call> = (0..40).map(|_| nap(50)).collect();
     println!("at it");
     let _ = tracee.must_all(0, &calls);
@@ -226,7 +218,7 @@ fn a_killed_tracer_loses_nothing() {
         await_call(pid, libc::SYS_nanosleep);
         tracer.kill().expect("kills");
         tracer.wait().expect("reaps");
-        kill(Pid::from_raw(pid), Signal::SIGUSR1).expect("sends");
+        kill(pid, libc::SIGUSR1).expect("sends");
         if wait_for_its_end {
             // The process goes through the rest of the batch, and into the hold loop: pause(2).
             await_call(pid, libc::SYS_pause);
@@ -247,6 +239,10 @@ fn name(text: &str) -> Call {
     Call::must("naming", libc::SYS_prctl, args).string(1, text.as_bytes())
 }
 
+fn name_of(tid: i32) -> String {
+    fs::read_to_string(format!("/proc/{tid}/comm")).expect("a name").trim().to_string()
+}
+
 fn end_others(tracee: &mut Tracee) {
     for i in (1..tracee.thread_count()).rev() {
         tracee.end_thread(i).expect("ends");
@@ -257,7 +253,7 @@ fn end_others(tracee: &mut Tracee) {
 fn new_threads_have_made_their_calls_when_they_stand() {
     let Some(tids) = free_tids(700) else { return };
     let victim = idle();
-    let mut tracee = frozen(&victim);
+    let mut tracee = frozen(victim.pid());
     // There are more threads than a round has room for, and some of them have no calls to make.
     let calls = |n: usize| (0..n % 7).map(|k| name(&format!("{n} {k}"))).collect::<Vec<Call>>();
     let thread = |(n, &tid): (usize, &i32)| NewThread { tid, clear_child_tid: 0, calls: calls(n) };
@@ -267,9 +263,8 @@ fn new_threads_have_made_their_calls_when_they_stand() {
     for (n, &tid) in tids.iter().enumerate() {
         assert!(tracee.index_of(tid).is_some(), "thread {tid} is not known");
         assert_eq!(common::wait::state(tid), Some('t'));
-        let found = fs::read_to_string(format!("/proc/{tid}/comm")).expect("a name");
         let wanted = if n % 7 == 0 { "python3".to_string() } else { format!("{n} {}", n % 7 - 1) };
-        assert_eq!(found.trim(), wanted);
+        assert_eq!(name_of(tid), wanted);
     }
     // The new threads can be used as any other.
     let ask = [ask(libc::SYS_gettid)];
@@ -285,7 +280,7 @@ fn new_threads_have_made_their_calls_when_they_stand() {
 fn what_fails_of_new_threads_is_named() {
     let Some(tids) = free_tids(3) else { return };
     let victim = idle();
-    let mut tracee = frozen(&victim);
+    let mut tracee = frozen(victim.pid());
     let new = |calls: [Vec<Call>; 3]| -> Vec<NewThread> {
         let thread = |(&tid, calls)| NewThread { tid, clear_child_tid: 0, calls };
         tids.iter().zip(calls).map(thread).collect()
@@ -297,8 +292,7 @@ fn what_fails_of_new_threads_is_named() {
         panic!("{error}");
     };
     assert_eq!(tid, tids[1]);
-    let found = |tid: i32| fs::read_to_string(format!("/proc/{tid}/comm")).expect("a name");
-    assert_eq!((found(tids[0]).trim(), found(tids[1]).trim()), ("first", "python3"));
+    assert_eq!((name_of(tids[0]).as_str(), name_of(tids[1]).as_str()), ("first", "python3"));
     end_others(&mut tracee);
     // One TID is taken: the threads before it have been made.
     let mut taken = new([vec![name("first")], vec![], vec![]]);
@@ -307,7 +301,7 @@ fn what_fails_of_new_threads_is_named() {
     let TraceeError::Inside { operation: "making a thread", errno: Errno::EEXIST, .. } = error else {
         panic!("{error}");
     };
-    assert_eq!((tracee.thread_count(), found(tids[0]).trim()), (2, "first"));
+    assert_eq!((tracee.thread_count(), name_of(tids[0]).as_str()), (2, "first"));
     end_others(&mut tracee);
     let error = tracee.add_threads(0, &new([vec![], vec![], vec![name("a\0b")]])).expect_err("is refused");
     assert!(matches!(error, TraceeError::Unfit { .. }), "{error}");
@@ -324,23 +318,22 @@ fn a_stop_meanwhile_does_not_keep_new_threads_from_their_calls() {
     let Some(tids) = free_tids(5) else { return };
     let victim = idle();
     let pid = victim.pid();
-    let mut tracee = frozen(&victim);
+    let mut tracee = frozen(victim.pid());
     let thread = |tid: i32| NewThread { tid, clear_child_tid: 0, calls: vec![nap(400), name("through")] };
     let new: Vec<NewThread> = tids.into_iter().map(thread).collect();
     let first = new[0].tid;
     let stopper = std::thread::spawn(move || {
         await_call(first, libc::SYS_nanosleep);
-        kill(Pid::from_raw(pid), Signal::SIGSTOP).expect("sent");
+        kill(pid, libc::SIGSTOP).expect("sent");
     });
     tracee.add_threads(0, &new).expect("makes them");
     stopper.join().expect("has sent it");
     for thread in &new {
-        let found = fs::read_to_string(format!("/proc/{}/comm", thread.tid)).expect("a name");
-        assert_eq!(found.trim(), "through");
+        assert_eq!(name_of(thread.tid), "through");
     }
     end_others(&mut tracee);
     tracee.thaw().expect("thaws");
     await_state(pid, 'T');
-    kill(Pid::from_raw(pid), Signal::SIGCONT).expect("sent");
+    kill(pid, libc::SIGCONT).expect("sent");
     await_state(pid, 'S');
 }

@@ -4,12 +4,26 @@ mod common;
 
 use checkpoint::inspect::{Rules, inspect, inspect_tree};
 use common::victim::Victim;
+use linux::wait::kill;
 use std::fs;
 use std::process::Command;
 
+/// Starts a program that runs `code`, and then sleeps.
+fn prepared(code: &str) -> Victim {
+    Victim::ready(&format!("{code}\ntell('ready'); time.sleep(60)\n"))
+}
+
+/// Starts a program that sleeps in the namespaces which these options of unshare(1) give it.
+fn unshared(options: &[&str]) -> Victim {
+    let sleeps = "import os, time; os.closerange(3, 65536); print('ready', flush=True); time.sleep(60)";
+    let victim = Victim::start(Command::new("unshare").args(options).args(["python3", "-c", sleeps]));
+    assert_eq!(victim.line(), "ready");
+    victim
+}
+
 /// Starts a program, lets it get ready, and returns the blockers that are found.
 fn refusals(code: &str, rules: Rules) -> Vec<String> {
-    let victim = Victim::ready(&format!("{code}\ntell('ready'); time.sleep(60)\n"));
+    let victim = prepared(code);
     let before = victim.settled();
     let found = texts(victim.pid(), rules);
     // A sleeping process that was stopped, or asked anything, would have been on a CPU.
@@ -51,13 +65,18 @@ fn nothing_is_wrong_with_an_ordinary_program() {
                 threading.Thread(target=time.sleep, args=(60,), daemon=True).start()\n\
                 m = mmap.mmap(-1, 1 << 20)\n\
                 f = open('/etc/passwd')\n";
-    assert_eq!(refusals(code, Rules::Homed), Vec::<String>::new());
-    assert_eq!(refusals(code, Rules::Standalone), Vec::<String>::new());
+    goes_along(code);
+    can_be_saved(code);
 }
 
 #[track_caller]
 fn goes_along(code: &str) {
     assert_eq!(refusals(code, Rules::Homed), Vec::<String>::new(), "{code}");
+}
+
+#[track_caller]
+fn can_be_saved(code: &str) {
+    assert_eq!(refusals(code, Rules::Standalone), Vec::<String>::new(), "{code}");
 }
 
 #[test]
@@ -117,9 +136,7 @@ fn descriptors() {
 fn limits_without_room() {
     /// linux/capability.h.
     const CAP_SYS_RESOURCE: u32 = 24;
-    let status = std::fs::read_to_string("/proc/self/status").expect("status");
-    let mask =
-        status.lines().find_map(|line| u64::from_str_radix(line.strip_prefix("CapEff:")?.trim(), 16).ok());
+    let mask = linux::proc::status::Status::read(std::process::id() as i32).expect("status").mask("CapEff");
     let may_all = mask.expect("capabilities") >> CAP_SYS_RESOURCE & 1 == 1;
     let limited = |limit: &str, counted: &str, room: &str, hard: &str| {
         format!(
@@ -141,7 +158,7 @@ fn limits_without_room() {
         for enough in
             [limited(limit, counted, "(8 << 20)", "used + (8 << 20)"), limited(limit, counted, "0", "-1")]
         {
-            assert_eq!(refusals(&enough, Rules::Standalone), Vec::<String>::new());
+            can_be_saved(&enough);
         }
     }
 }
@@ -151,11 +168,11 @@ fn threads_that_have_unshared() {
     let both = [(0x400, "has a descriptor table of its own"), (0x200, "has a working directory of its own")];
     for ((flag, words), crowd) in both.into_iter().flat_map(|one| [(one, ""), (one, CROWD)]) {
         let code = crowd.to_string() + &in_a_thread(&format!("libc.unshare({flag})"));
-        only(&refusals(&code, Rules::Homed), words);
+        refused(&code, words);
         // An image holds a thread's directory, but no second descriptor table.
         match flag {
             0x400 => only(&refusals(&code, Rules::Standalone), words),
-            _ => assert_eq!(refusals(&code, Rules::Standalone), Vec::<String>::new()),
+            _ => can_be_saved(&code),
         }
     }
 }
@@ -192,42 +209,42 @@ fn threads_that_have_left_a_namespace() {
 
 #[test]
 fn one_of_many_threads() {
-    assert_eq!(refusals(CROWD, Rules::Standalone), Vec::<String>::new());
-    assert_eq!(refusals(CROWD, Rules::Homed), Vec::<String>::new());
+    can_be_saved(CROWD);
+    goes_along(CROWD);
     if !nix::unistd::geteuid().is_root() {
         return;
     }
     let with = |act: &str| CROWD.to_string() + &in_a_thread(act);
     let user = with("assert libc.syscall(117, 99, 99, 0) == 0");
-    only(&refusals(&user, Rules::Homed), "has other credentials than the process (Uid)");
-    assert_eq!(refusals(&user, Rules::Standalone), Vec::<String>::new());
+    refused(&user, "has other credentials than the process (Uid)");
+    can_be_saved(&user);
     let rights = with("assert libc.prctl(38, 1, 0, 0, 0) == 0");
-    only(&refusals(&rights, Rules::Homed), "has other credentials than the process (NoNewPrivs)");
+    refused(&rights, "has other credentials than the process (NoNewPrivs)");
     let child = with("import subprocess; global p; p = subprocess.Popen(['sleep', '60'])");
-    only(&refusals(&child, Rules::Homed), "it has child processes (");
+    refused(&child, "it has child processes (");
 }
 
 #[test]
 fn mappings() {
     // Memfds move with the subtree.
     let code = "import mmap; f = os.memfd_create('x'); os.truncate(f, 4096); m = mmap.mmap(f, 4096)";
-    assert_eq!(refusals(code, Rules::Homed), Vec::<String>::new());
+    goes_along(code);
     let place = tempfile::tempdir().expect("a directory");
     let path = place.path().join("data");
     fs::write(&path, vec![0; 4096]).expect("writes");
     let open = format!("import mmap, os; f = os.open('{}', os.O_RDWR); ", path.display());
     let shared = format!("{open}m = mmap.mmap(f, 4096); os.close(f)");
-    assert_eq!(refusals(&shared, Rules::Homed), Vec::<String>::new());
+    goes_along(&shared);
     let private = format!(
         "{open}m = mmap.mmap(f, 4096, mmap.MAP_PRIVATE); os.close(f); os.unlink('{}')",
         path.display()
     );
-    assert_eq!(refusals(&private, Rules::Standalone), Vec::<String>::new());
+    can_be_saved(&private);
     let secret = "f = libc.syscall(447, 0); os.ftruncate(f, 4096) if f >= 0 else None";
     let found = refusals(secret, Rules::Standalone);
     assert!(found.is_empty() || found[0].contains("secret memory (memfd_secret)"), "{found:?}");
     let segment = "i = libc.shmget(0, 4096, 0o600); libc.shmat(i, None, 0); libc.shmctl(i, 0, None)";
-    assert_eq!(refusals(segment, Rules::Homed), Vec::<String>::new());
+    goes_along(segment);
 }
 
 #[test]
@@ -244,15 +261,13 @@ fn files_that_others_map_or_write() {
         (open, "has open to be written"),
     ];
     for (other, words) in others {
-        let other = Victim::python(&format!("{other}\ntell(1); time.sleep(60)\n"));
-        other.line();
+        let other = prepared(&other);
         let found = refusals(&shared, Rules::Homed);
         only(&found, &format!("mapped shared and writable, which process {} {words}", other.pid()));
     }
     // A process that merely reads a mapped file is in nobody's way.
-    let other = Victim::python(&format!("{shared}\ntell(1); time.sleep(60)\n"));
-    other.line();
-    assert_eq!(refusals(&reading, Rules::Homed), Vec::<String>::new());
+    let _other = prepared(&shared);
+    goes_along(&reading);
 }
 
 #[test]
@@ -264,7 +279,7 @@ fn relatives() {
     let child: i32 = victim.line().parse().expect("a PID");
     only(&texts(victim.pid(), Rules::Homed), &format!("child processes ({child})"));
     assert_eq!(texts(child, Rules::Homed), Vec::<String>::new());
-    let _ = nix::sys::signal::kill(nix::unistd::Pid::from_raw(child), nix::sys::signal::Signal::SIGKILL);
+    let _ = kill(child, libc::SIGKILL);
 }
 
 #[test]
@@ -287,7 +302,7 @@ fn locks() {
         format!("{open}{reopen}; fcntl.fcntl(g, fcntl.F_SETLEASE, fcntl.{kind})")
     };
     refused(&lease("F_WRLCK"), "a lease (write)");
-    assert_eq!(refusals(&lease("F_RDLCK"), Rules::Homed), Vec::<String>::new());
+    goes_along(&lease("F_RDLCK"));
     // The lock stays with the file that is open at home, and can be taken again where an image is restored.
     for rules in [Rules::Homed, Rules::Standalone] {
         for lock in ["flock(f, fcntl.LOCK_SH)", "lockf(f, fcntl.LOCK_EX)"] {
@@ -307,7 +322,7 @@ fn locks() {
         found.iter().any(|text| text.contains("it holds a lock on") && text.contains(&wanted)),
         "{found:?}"
     );
-    let _ = nix::sys::signal::kill(nix::unistd::Pid::from_raw(other), nix::sys::signal::Signal::SIGKILL);
+    let _ = kill(other, libc::SIGKILL);
 }
 
 #[test]
@@ -316,8 +331,8 @@ fn kernel_states() {
                   allow = (ctypes.c_ulong * 1)(0x7fff0000 << 32 | 6)\n\
                   libc.prctl(38, 1, 0, 0, 0)\n\
                   assert libc.prctl(22, 2, ctypes.byref(Program(1, ctypes.addressof(allow))), 0, 0) == 0";
-    assert_eq!(refusals(filter, Rules::Standalone), Vec::<String>::new());
-    only(&refusals(filter, Rules::Homed), "a seccomp filter of its own");
+    can_be_saved(filter);
+    refused(filter, "a seccomp filter of its own");
     let found = texts_of_zombie();
     only(&found, "a zombie");
     // Process 2 is a kernel thread wherever this is the first PID namespace.
@@ -340,16 +355,7 @@ fn texts_of_zombie() -> Vec<String> {
 
 #[test]
 fn namespaces() {
-    let mut command = Command::new("unshare");
-    command.args([
-        "--net",
-        "--uts",
-        "python3",
-        "-c",
-        "import os, time; os.closerange(3, 65536); print('ready', flush=True); time.sleep(60)",
-    ]);
-    let victim = Victim::start(&mut command);
-    assert_eq!(victim.line(), "ready");
+    let victim = unshared(&["--net", "--uts"]);
     let found = texts(victim.pid(), Rules::Homed);
     assert!(found.len() == 2 && found.iter().all(|text| text.starts_with("namespace: ")), "{found:?}");
 }
@@ -357,18 +363,14 @@ fn namespaces() {
 /// A time namespace is no more than an offset of the clocks. But all processes of a family must have the same clocks.
 #[test]
 fn time_namespaces() {
-    let mut command = Command::new("unshare");
-    let sleeps = "import os, time; os.closerange(3, 65536); print('ready', flush=True); time.sleep(60)";
-    command.args(["--time", "--monotonic", "1000000", "python3", "-c", sleeps]);
-    let victim = Victim::start(&mut command);
-    assert_eq!(victim.line(), "ready");
+    let victim = unshared(&["--time", "--monotonic", "1000000"]);
     assert_eq!(texts(victim.pid(), Rules::Standalone), Vec::<String>::new());
     let code = "import os\nown = os.open('/proc/self/ns/time', os.O_RDONLY)\n\
                 if libc.unshare(0x80): raise OSError('unshare')\n\
                 with open('/proc/self/timens_offsets', 'w') as f: f.write('monotonic 1000 0\\n')\n\
                 if os.fork() == 0: libc.prctl(1, 9); time.sleep(60)\n\
                 if libc.setns(own, 0x80): raise OSError('setns')\nos.close(own)\n";
-    let victim = Victim::ready(&format!("{code}\ntell('ready'); time.sleep(60)\n"));
+    let victim = prepared(code);
     for rules in [Rules::Standalone, Rules::Homed] {
         let found = inspect_tree(victim.pid(), rules, &[]).expect("looks");
         let found: Vec<String> =

@@ -4,6 +4,7 @@ mod common;
 
 use common::victim::Victim;
 use common::wait::until;
+use linux::wait::kill;
 use std::fs;
 use std::os::fd::AsFd;
 use std::os::unix::fs::PermissionsExt;
@@ -36,6 +37,12 @@ fn failed(output: &Output, code: i32, why: &str) {
     assert!(errors.contains("why:") && errors.contains("next:"), "{errors}");
 }
 
+/// Checks that [`COUNTER`] goes on without a gap. `round`: the number of earlier checks.
+#[track_caller]
+fn counts_on(victim: &Victim, round: usize) {
+    (1..30).for_each(|n| assert_eq!(victim.line(), (n + round * 29).to_string()));
+}
+
 fn path(place: &Path) -> &str {
     place.to_str().expect("a path")
 }
@@ -58,9 +65,7 @@ fn leaves_it_running_and_tells_what_it_did() {
     }
     assert_eq!(maps, victim.maps());
     assert_eq!(victim.status("TracerPid"), "0");
-    for n in 1..30 {
-        assert_eq!(victim.line(), n.to_string());
-    }
+    counts_on(&victim, 0);
     let file = image.join("process.img");
     assert_eq!(fs::metadata(&file).expect("there").permissions().mode() & 0o777, 0o600);
     let others = fs::read_dir(&image).expect("lists").flatten().map(|entry| entry.file_name());
@@ -182,14 +187,11 @@ fn a_signal_ends_the_dump_and_lets_the_process_go() {
     let victim = Victim::ready(COUNTER);
     let maps = victim.maps();
     let mut dump = stuck(&victim);
-    let pid = nix::unistd::Pid::from_raw(dump.id() as i32);
-    nix::sys::signal::kill(pid, nix::sys::signal::Signal::SIGTERM).expect("sends");
+    kill(dump.id() as i32, libc::SIGTERM).expect("sends");
     assert_eq!(dump.wait().expect("waits").code(), Some(130));
     assert_eq!(victim.status("TracerPid"), "0");
     assert_eq!(victim.maps(), maps);
-    for n in 1..30 {
-        assert_eq!(victim.line(), n.to_string());
-    }
+    counts_on(&victim, 0);
 }
 
 /// The first process of a container can be saved from inside. Nobody there can end it.
@@ -210,11 +212,10 @@ fn the_first_process_of_a_namespace() {
 }
 
 /// Kills both processes of a dump, as a killer of large programs would do it: nobody is left to let the process go.
-fn kill_all(dump: &mut Child, victim: &Victim) {
-    use nix::sys::signal::{Signal, kill};
+fn kill_all(mut dump: Child, victim: &Victim) {
     let tracer: i32 = victim.status("TracerPid").parse().expect("a number");
-    kill(nix::unistd::Pid::from_raw(dump.id() as i32), Signal::SIGSTOP).expect("stops");
-    kill(nix::unistd::Pid::from_raw(tracer), Signal::SIGKILL).expect("kills");
+    kill(dump.id() as i32, libc::SIGSTOP).expect("stops");
+    kill(tracer, libc::SIGKILL).expect("kills");
     dump.kill().expect("kills");
     dump.wait().expect("waits");
     until("the end of its tracer", || victim.status("TracerPid") == "0");
@@ -223,19 +224,16 @@ fn kill_all(dump: &mut Child, victim: &Victim) {
 /// A dump consists of two processes. If one of them is killed, the other one lets the process go.
 #[test]
 fn a_dump_that_is_killed_lets_the_process_go() {
-    use nix::sys::signal::{Signal, kill};
     let victim = Victim::ready(COUNTER);
     let maps = victim.maps();
     for (round, is_worker) in [false, true, false, true].into_iter().enumerate() {
         let mut dump = stuck(&victim);
         let tracer: i32 = victim.status("TracerPid").parse().expect("a number");
         let which = if is_worker { tracer } else { dump.id() as i32 };
-        kill(nix::unistd::Pid::from_raw(which), Signal::SIGKILL).expect("kills");
+        kill(which, libc::SIGKILL).expect("kills");
         dump.wait().expect("waits");
         until("the process to be let go", || victim.status("TracerPid") == "0" && victim.maps() == maps);
-        for n in 1..30 {
-            assert_eq!(victim.line(), (n + round * 29).to_string());
-        }
+        counts_on(&victim, round);
     }
 }
 
@@ -243,19 +241,15 @@ fn a_dump_that_is_killed_lets_the_process_go() {
 fn a_killed_dump_is_made_good() {
     let victim = Victim::ready(COUNTER);
     let maps = victim.maps();
-    for again in 1..=3 {
-        let mut dump = stuck(&victim);
-        kill_all(&mut dump, &victim);
+    for round in 0..3 {
+        kill_all(stuck(&victim), &victim);
         assert_ne!(victim.maps(), maps);
         assert!(done(&migckpt(&["recover", &victim.pid().to_string()])).contains("goes on where it was"));
         assert_eq!(victim.maps(), maps);
-        for n in 1..30 {
-            assert_eq!(victim.line(), (n + (again - 1) * 29).to_string());
-        }
+        counts_on(&victim, round);
     }
     // The next dump recovers the process by itself.
-    let mut dump = stuck(&victim);
-    kill_all(&mut dump, &victim);
+    kill_all(stuck(&victim), &victim);
     let place = tempfile::tempdir().expect("a directory");
     done(&migckpt(&["dump", &victim.pid().to_string(), "--to", path(place.path()), "--leave-running"]));
     assert_eq!(victim.maps(), maps);

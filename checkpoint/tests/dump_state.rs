@@ -6,6 +6,7 @@ use checkpoint::dump::{DumpError, Run, Waits, for_each_run, read_state};
 use checkpoint::image::{Backing, FileKind, ProcessImage};
 use checkpoint::tracee::Tracee;
 use common::victim::Victim;
+use linux::wait::kill;
 use std::collections::BTreeMap;
 use std::fs;
 
@@ -239,15 +240,14 @@ fn guard_pages_are_told_and_not_read() {
 fn a_stop_during_the_freeze_is_kept() {
     let victim = Victim::ready("tell('ready'); time.sleep(60)\n");
     let mut tracee = Tracee::freeze(victim.pid()).expect("freezes");
-    let pid = nix::unistd::Pid::from_raw(victim.pid());
-    nix::sys::signal::kill(pid, nix::sys::signal::Signal::SIGSTOP).expect("sends");
+    kill(victim.pid(), libc::SIGSTOP).expect("sends");
     read_state(&mut tracee, &mut Waits::default()).expect("reads");
     tracee.thaw().expect("thaws");
     victim.wait_for_state('T');
     let image = read(victim.pid());
     assert_eq!(image.signals.stopped_by, Some(19));
     victim.wait_for_state('T');
-    nix::sys::signal::kill(pid, nix::sys::signal::Signal::SIGCONT).expect("sends");
+    kill(victim.pid(), libc::SIGCONT).expect("sends");
     victim.wait_for_state('S');
 }
 

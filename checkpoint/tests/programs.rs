@@ -21,7 +21,6 @@ mod works;
 /// A place where programs run: a folder on this machine, and `migckpt`.
 struct Alone {
     case: Case,
-    folder: PathBuf,
     /// The process that waits for the work, or the work itself.
     running: Option<Running>,
     /// PID of the work's first process.
@@ -31,13 +30,7 @@ struct Alone {
 
 impl Alone {
     fn new() -> Alone {
-        let case = Case::new();
-        let folder = case.dir.path().to_path_buf();
-        Alone { case, folder, running: None, root: 0, tree: false }
-    }
-
-    fn complaints(&self) -> String {
-        String::from_utf8_lossy(&fs::read(self.case.path("errors")).unwrap_or_default()).into_owned()
+        Alone { case: Case::new(), running: None, root: 0, tree: false }
     }
 }
 
@@ -53,16 +46,16 @@ impl Place for Alone {
     }
 
     fn folder(&self) -> &Path {
-        &self.folder
+        self.case.dir.path()
     }
 
     fn folder_inside(&self) -> &Path {
-        &self.folder
+        self.case.dir.path()
     }
 
     fn script(&mut self, script: &str) -> Ended {
         let mut shell = Command::new("timeout");
-        shell.args(["240", "sh", "-c", script]).current_dir(&self.folder).stdin(Stdio::null());
+        shell.args(["240", "sh", "-c", script]).current_dir(self.folder()).stdin(Stdio::null());
         let output = shell.output().expect("a shell");
         let complaints = String::from_utf8_lossy(&output.stderr).into_owned();
         Ended { success: output.status.success(), output: output.stdout, complaints }
@@ -105,7 +98,8 @@ impl Place for Alone {
 
     fn end(&mut self) -> Ended {
         let status = self.running.as_mut().expect("it was started").end();
-        let complaints = format!("{status}: {}", self.complaints());
+        let errors = fs::read(self.case.path("errors")).unwrap_or_default();
+        let complaints = format!("{status}: {}", String::from_utf8_lossy(&errors));
         Ended { success: status.success(), output: Vec::new(), complaints }
     }
 }

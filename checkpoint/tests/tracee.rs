@@ -3,7 +3,7 @@
 mod common;
 
 use checkpoint::tracee::{Recovered, Tracee, recover, restart};
-use common::victim::Victim;
+use common::victim::{Victim, frozen};
 use common::wait::await_state;
 use std::process::Command;
 use std::time::{Duration, Instant};
@@ -14,8 +14,7 @@ fn leaves_no_trace() {
     let pid = victim.pid();
     let before = (victim.maps(), victim.status("SigBlk"));
     for _ in 0..200 {
-        let mut tracee = Tracee::freeze(pid).expect("freezes");
-        tracee.install_stub(&[]).expect("stub");
+        let mut tracee = frozen(pid);
         let got = tracee.syscall(0, libc::SYS_getpid, [0; 6]).expect("injects");
         assert_eq!(got, i64::from(pid));
         tracee.thaw().expect("thaws");
@@ -54,9 +53,7 @@ while not ends:
     assert ends or result == 0 and time.monotonic() - start >= 0.1";
     let mut victim = Victim::ready(program);
     for _ in 0..20 {
-        let mut tracee = Tracee::freeze(victim.pid()).expect("freezes");
-        tracee.install_stub(&[]).expect("stub");
-        tracee.thaw().expect("thaws");
+        frozen(victim.pid()).thaw().expect("thaws");
         // The freezes meet its sleeps at different points.
         std::thread::sleep(Duration::from_millis(20));
     }
@@ -121,8 +118,7 @@ fn no_thread_stands_in_the_vdso() {
 #[test]
 fn no_call_is_made_on_the_programs_stack() {
     let victim = Victim::asleep();
-    let mut tracee = Tracee::freeze(victim.pid()).expect("freezes");
-    tracee.install_stub(&[]).expect("stub");
+    let mut tracee = frozen(victim.pid());
     // The alternate stack is made to cover all of memory: sigaltstack(2) refuses a change to a caller that runs on it.
     let all = [[0; 8], [0; 8], (1u64 << 47).to_le_bytes()].concat();
     let none = [[0; 8], 2u64.to_le_bytes(), [0; 8]].concat();
@@ -142,8 +138,7 @@ fn a_dead_tracer_loses_nothing() {
     let before = victim.maps();
     // A tracer thread that ends leaves its tracee just as a killed tracer process does.
     std::thread::spawn(move || {
-        let mut tracee = Tracee::freeze(pid).expect("freezes");
-        tracee.install_stub(&[]).expect("stub");
+        let mut tracee = frozen(pid);
         tracee.syscall(0, libc::SYS_getpid, [0; 6]).expect("injects");
         std::mem::forget(tracee);
     })
@@ -170,13 +165,7 @@ all = [threading.Thread(target=work, args=(n,)) for n in range(4)]
     let mut victim = Victim::ready(program);
     let pid = victim.pid();
     for _ in 0..20 {
-        std::thread::spawn(move || {
-            let mut tracee = Tracee::freeze(pid).expect("freezes");
-            tracee.install_stub(&[]).expect("stub");
-            std::mem::forget(tracee);
-        })
-        .join()
-        .expect("the tracer ends");
+        std::thread::spawn(move || std::mem::forget(frozen(pid))).join().expect("the tracer ends");
         // The threads run on for a while. Any other time would do.
         std::thread::sleep(Duration::from_millis(10));
         assert_eq!(recover(pid).expect("recovers"), Recovered::Thawed);

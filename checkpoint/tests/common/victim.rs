@@ -1,6 +1,7 @@
 //! A small Python program that does one thing, reports it, and waits.
 
 use super::wait::{await_state, state, until};
+use checkpoint::tracee::Tracee;
 use std::cell::RefCell;
 use std::fs;
 use std::io::{BufRead, BufReader};
@@ -12,6 +13,13 @@ const PRELUDE: &str = "import ctypes, os, signal, sys, time\n\
                        os.closerange(3, 65536)\n\
                        libc = ctypes.CDLL(None, use_errno=True)\n\
                        def tell(*words): print(*words, flush=True)\n";
+
+/// Freezes a process, and gives it the stub.
+pub fn frozen(pid: i32) -> Tracee {
+    let mut tracee = Tracee::freeze(pid).expect("freezes");
+    tracee.install_stub(&[]).expect("stub");
+    tracee
+}
 
 /// A program that ends with the test.
 pub struct Victim {
@@ -75,12 +83,7 @@ impl Victim {
 
     /// Waits until the program, which has said that it is ready, sleeps and is off the CPU. Returns its counts of
     /// context switches.
-    pub fn settled(&self) -> Vec<String> {
-        let switches = || {
-            let status = fs::read_to_string(format!("/proc/{}/status", self.pid())).expect("status");
-            let lines = status.lines().filter(|line| line.contains("ctxt_switches"));
-            lines.map(str::to_string).collect::<Vec<_>>()
-        };
+    pub fn settled(&self) -> [String; 2] {
         // Its children and threads may still be on their way to what they are to have.
         let children =
             fs::read_to_string(format!("/proc/{0}/task/{0}/children", self.pid())).expect("children");
@@ -89,7 +92,7 @@ impl Victim {
         until("all tasks to wait", || tasks.iter().all(|&tid| !matches!(state(tid), Some('R' | 'D'))));
         // The kernel tells the call only of a task that is off its CPU.
         until("its call", || linux::proc::call_of(self.pid()).is_some());
-        switches()
+        ["voluntary_ctxt_switches", "nonvoluntary_ctxt_switches"].map(|key| self.status(key))
     }
 
     pub fn kill(&mut self) {

@@ -30,6 +30,11 @@ pub fn state(tid: i32) -> Option<char> {
     linux::proc::status::Stat::read(tid).ok()?.field(3)?.chars().next()
 }
 
+/// The PID of a task's tracer, or 0 if it has none. `None`: the task is gone.
+pub fn tracer(tid: i32) -> Option<i32> {
+    linux::proc::status::Status::read(tid).ok()?.decimal("TracerPid").map(|pid| pid as i32)
+}
+
 /// Waits until a task is in a state. A program that is still being loaded is never in `S`.
 #[track_caller]
 pub fn await_state(tid: i32, wanted: char) {

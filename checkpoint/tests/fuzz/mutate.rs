@@ -137,7 +137,7 @@ fn break_frame(random: &mut Random, stream: &mut Vec<u8>) {
     let pick = if random.below(2) == 0 { 0 } else { random.below(frames.len()) };
     let (at, length) = frames[pick];
     let mut header = stream[at..at + HEADER].to_vec();
-    let mut body = stream[at + HEADER..at + HEADER + length].to_vec();
+    let mut body = body_of(stream, (at, length)).to_vec();
     if random.below(4) == 0 {
         let byte = 4 + random.below(24);
         header[byte] ^= 1 << random.below(8);

@@ -3,8 +3,7 @@
 use crate::common::wait::{await_call, until};
 use crate::harness::{Case, Running, descendants, migckpt, victim};
 use crate::huge_pool::Pool;
-use nix::sys::signal::{Signal, kill};
-use nix::unistd::Pid;
+use linux::wait::kill;
 use std::os::unix::process::CommandExt;
 use std::process::{Command, Stdio};
 
@@ -89,7 +88,7 @@ fn saved(running: Running, ways: &[&[&str]]) -> Vec<Vec<u8>> {
     }
     // The descendants are killed first, before they become children of another process.
     for pid in descendants(running.pid()) {
-        let _ = kill(Pid::from_raw(pid), Signal::SIGKILL);
+        let _ = kill(pid, libc::SIGKILL);
     }
     images
 }

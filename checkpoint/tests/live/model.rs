@@ -19,7 +19,7 @@ pub struct Model {
 }
 
 impl Model {
-    pub fn apply(&mut self, change: Change<'_>) {
+    fn apply(&mut self, change: Change<'_>) {
         match change {
             Change::Anew => self.pages.clear(),
             Change::Mappings(vmas) => {
@@ -30,7 +30,7 @@ impl Model {
                     .filter(|gap| gap[0] < gap[1])
                     .for_each(|gap| self.drop_range(gap[0], gap[1]));
             }
-            Change::Replaced { addr, len } => self.drop_range(addr, addr + len),
+            Change::Replaced { addr, len } | Change::Gone { addr, len } => self.drop_range(addr, addr + len),
             Change::Data { addr, bytes } => {
                 assert!(!bytes.is_empty() && bytes.len() % PAGE as usize == 0 && bytes.len() <= 1 << 20);
                 for (at, page) in (addr..).step_by(PAGE as usize).zip(bytes.chunks_exact(PAGE as usize)) {
@@ -42,7 +42,6 @@ impl Model {
                     self.pages.insert(at, vec![0; PAGE as usize]);
                 }
             }
-            Change::Gone { addr, len } => self.drop_range(addr, addr + len),
             Change::Common { .. } => panic!("no parent was named"),
         }
     }
@@ -52,11 +51,16 @@ impl Model {
         gone.iter().for_each(|at| drop(self.pages.remove(at)));
     }
 
-    pub fn round(&mut self, tracker: &mut Tracker) -> Result<Round, LiveError> {
-        tracker.round(|change| {
+    /// A receiver of changes, which applies each to this copy.
+    pub fn receiver<E>(&mut self) -> impl FnMut(Change<'_>) -> Result<(), E> {
+        |change| {
             self.apply(change);
             Ok(())
-        })
+        }
+    }
+
+    pub fn round(&mut self, tracker: &mut Tracker) -> Result<Round, LiveError> {
+        tracker.round(self.receiver())
     }
 
     /// A round that leaves pages behind.
@@ -65,19 +69,13 @@ impl Model {
         tracker: &mut Tracker,
         later: &mut DeferredPages,
     ) -> Result<Round, LiveError> {
-        tracker.round_but(Some(later), |change| {
-            self.apply(change);
-            Ok(())
-        })
+        tracker.round_but(Some(later), self.receiver())
     }
 
     /// Takes the last changes from a frozen process, and compares every byte that it has.
     pub fn compare_frozen(&mut self, tracker: &mut Tracker) -> Result<Round, LiveError> {
         let frozen = Tracee::freeze(tracker.pid())?;
-        let last = tracker.last(|change| {
-            self.apply(change);
-            Ok::<(), LiveError>(())
-        });
+        let last = tracker.last(self.receiver::<LiveError>());
         let compared = last.map(|round| (round, self.wrong_pages(&frozen)));
         frozen.thaw().expect("goes on");
         let (round, wrong) = compared?;
@@ -97,14 +95,11 @@ impl Model {
         let frozen = Tracee::freeze(tracker.pid())?;
         let pid = frozen.pid();
         let vmas = mappings::read_quickly(pid).expect("maps");
-        let mut each = |change: Change<'_>| {
-            self.apply(change);
-            Ok::<(), LiveError>(())
-        };
+        let each = self.receiver::<LiveError>();
         let last = if recalls {
             tracker.recall(&later);
             later = DeferredPages::default();
-            tracker.last(&mut each)
+            tracker.last(each)
         } else {
             let mut scanner = Scanner::open(pid).expect("pagemap");
             let late = vmas.iter().filter(|vma| can_come_late(vma));
@@ -112,7 +107,7 @@ impl Model {
                 late.flat_map(|vma| scanner.occupied(vma.start, vma.end, true).expect("scans").to_vec());
             let pages = found.flat_map(|region| (region.start..region.end).step_by(PAGE as usize));
             later.keep(hot(&pages.collect::<Vec<u64>>()));
-            tracker.last_but(Some(&mut later), &mut each)
+            tracker.last_but(Some(&mut later), each)
         };
         let late = later.of(&vmas);
         let memory = Memory::of(pid).expect("opens");

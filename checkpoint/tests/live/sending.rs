@@ -32,10 +32,7 @@ fn send(case: &str, options: Options) {
     let target = std::thread::spawn(move || {
         let (mut from, mut reader, mut model) = (from, RoundReader::default(), Model::default());
         loop {
-            let head = reader.next(&mut from, |change| {
-                model.apply(change);
-                Ok::<(), StreamError>(())
-            });
+            let head = reader.next(&mut from, model.receiver::<StreamError>());
             if head.expect("a whole round").last {
                 return model;
             }

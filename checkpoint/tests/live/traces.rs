@@ -4,11 +4,10 @@
 use super::harness::{Case, Running, victim};
 use super::model::Model;
 use super::victims::can_track;
-use crate::common::wait::{await_call, await_state, comes_true};
+use crate::common::wait::{await_call, await_state, comes_true, tracer};
 use checkpoint::live::Tracker;
 use linux::userfaultfd;
-use nix::sys::signal::{Signal, kill};
-use nix::unistd::Pid;
+use linux::wait::kill;
 use std::fs::{self, File};
 use std::os::unix::fs::FileExt;
 use std::os::unix::process::CommandExt;
@@ -22,8 +21,7 @@ pub fn assert_none(pid: i32) {
     assert!(comes_true(|| registered(pid) == 0), "mappings of {pid} are registered");
     assert_eq!(armed(pid), 0, "pages of {pid} are armed");
     assert_eq!(descriptors(pid), 0, "a userfaultfd is open in {pid}");
-    let status = fs::read_to_string(format!("/proc/{pid}/status")).expect("status");
-    assert!(status.contains("TracerPid:\t0\n"), "it is traced: {status}");
+    assert_eq!(tracer(pid), Some(0), "it is traced");
 }
 
 /// Number of mappings that are registered with a userfaultfd.
@@ -99,7 +97,7 @@ fn a_waiting_process_is_as_it_was() {
     }
     // A sleep that had begun anew would have counted less than this.
     let least = asleep.elapsed().saturating_sub(TIMER_SLACK);
-    kill(Pid::from_raw(sleep.pid()), Signal::SIGUSR1).expect("wakes it");
+    kill(sleep.pid(), libc::SIGUSR1).expect("wakes it");
     let output = case.finish(sleep);
     let slept = Duration::from_nanos(output.lines().next().expect("a line").parse().expect("a time"));
     assert!((least..=begun.elapsed()).contains(&slept), "it has slept for {slept:?}, not {least:?}");
@@ -215,8 +213,7 @@ fn a_stopped_process_stays_stopped() {
         return;
     }
     let sleep = Running(Command::new("sleep").arg("60").spawn().expect("starts"));
-    let pid = Pid::from_raw(sleep.pid());
-    kill(pid, Signal::SIGSTOP).expect("stops");
+    kill(sleep.pid(), libc::SIGSTOP).expect("stops");
     await_state(sleep.pid(), 'T');
     let mut tracker = Tracker::start(sleep.pid()).expect("tracks");
     Model::default().round(&mut tracker).expect("a round");

@@ -52,12 +52,6 @@ pub struct Seen {
     pub last: Vec<Round>,
 }
 
-impl Seen {
-    pub fn has_untracked(&self, why: &str) -> bool {
-        self.rounds.iter().all(|round| round.untracked.iter().any(|mapping| mapping.why.contains(why)))
-    }
-}
-
 /// Follows a victim, and lets it check itself at the end.
 fn follow(case: &str) -> Option<Seen> {
     if !can_track() {
@@ -210,7 +204,9 @@ fn executing_other_programs() {
 #[test]
 fn shared_memory_is_named() {
     if let Some(seen) = follow("busy-shared") {
-        assert!(seen.has_untracked("shared memory"));
+        let names_it =
+            |round: &Round| round.untracked.iter().any(|mapping| mapping.why.contains("shared memory"));
+        assert!(seen.rounds.iter().all(names_it));
     }
 }
 

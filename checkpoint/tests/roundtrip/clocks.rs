@@ -36,14 +36,14 @@ fn restore_elsewhere(case: &Case, offsets: Offsets) -> Running {
     let mut command = migckpt();
     command.arg("restore").arg(case.path("img")).stdin(Stdio::null()).stdout(Stdio::null());
     command.stderr(File::create(case.path("errors")).expect("a file"));
-    let enter = move || time_namespace::enter(offsets);
+    Running(with_clocks(&mut command, offsets).spawn().expect("runs"))
+}
+
+/// Has a command run with clocks that are ahead of ours by `offsets`.
+fn with_clocks(command: &mut Command, offsets: Offsets) -> &mut Command {
     // SAFETY: it only makes system calls, and allocates; the child of a fork of a program with threads
     // may do that with this C library.
-    #[allow(unsafe_code)]
-    unsafe {
-        command.pre_exec(enter);
-    }
-    Running(command.spawn().expect("runs"))
+    unsafe { command.pre_exec(move || time_namespace::enter(offsets)) }
 }
 
 /// Waits for more readings than the first `known` ones, and gives all.
@@ -54,10 +54,7 @@ fn await_more(case: &Case, known: usize) -> Vec<([u64; 4], f64)> {
 
 /// Saves a process and restores it after a while, once for each machine, whose clocks may differ.
 fn go_on(machines: &[Offsets]) {
-    if !can_run() {
-        return;
-    }
-    let case = Case::new();
+    let Some(case) = Case::begin() else { return };
     let mut running = case.start_victim("clocks");
     let pid = running.pid();
     for (round, &offsets) in machines.iter().enumerate() {
@@ -121,24 +118,15 @@ fn clocks_that_cannot_go_on() {
     );
     let case = Case::new();
     let script = ": >ready; until [ -e go ]; do :; done";
-    let mut running = case.start("setpriv", &["--bounding-set", "-sys_admin", "sh", "-c", script]);
-    case.await_ready(running.pid());
+    let mut running = case.start_ready("setpriv", &["--bounding-set", "-sys_admin", "sh", "-c", script]);
     case.dump(&mut running);
     case.go();
     let without_rights = |ahead: i64| {
         let mut command = Command::new("setpriv");
         command.args(["--bounding-set", "-sys_admin"]).arg(env!("CARGO_BIN_EXE_migckpt"));
         command.arg("restore").arg(case.path("img")).stdin(Stdio::null());
-        let enter = move || {
-            let offsets = Offsets { monotonic_ns: ahead, boottime_ns: ahead };
-            time_namespace::enter(offsets)
-        };
-        // SAFETY: as above.
-        #[allow(unsafe_code)]
-        unsafe {
-            command.pre_exec(enter);
-        }
-        let output = command.output().expect("runs");
+        let offsets = Offsets { monotonic_ns: ahead, boottime_ns: ahead };
+        let output = with_clocks(&mut command, offsets).output().expect("runs");
         (output.status.code(), String::from_utf8_lossy(&output.stderr).into_owned())
     };
     let (code, text) = without_rights(-100 * SECOND);
@@ -169,12 +157,8 @@ print("PASS" if os.wait()[1] == 0 else "a child has worked", flush=True)
 
 #[test]
 fn clocks_of_cpu_time_go_on() {
-    if !can_run() || !installed("python3") {
-        return;
-    }
-    let case = Case::new();
-    let mut running = case.start("python3", &["-c", CPU_TIME]);
-    case.await_ready(running.pid());
+    let Some(case) = Case::needing("python3") else { return };
+    let mut running = case.start_ready("python3", &["-c", CPU_TIME]);
     let pid = running.pid();
     case.dump(&mut running);
     let running = case.restore();

@@ -1,14 +1,13 @@
 //! Starts, saves, restores and waits, with deadlines, and leaves nothing behind.
 
 use crate::common::own_pids;
-use crate::common::wait::{await_state, comes_true, exists, until};
+use crate::common::wait::{await_state, comes_true, exists, tracer, until};
 use checkpoint::image::ProcessImage;
 use checkpoint::image::objects::ObjectImage;
 use checkpoint::image::stream::{Compress, Item, Options, StreamReader, StreamWriter};
+use linux::wait::kill;
 use nix::mount::{MsFlags, mount};
 use nix::sched::{CloneFlags, unshare};
-use nix::sys::signal::{Signal, kill};
-use nix::unistd::Pid;
 pub use skips::skip_this;
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
@@ -108,7 +107,7 @@ impl Drop for Running {
         if let Ok(None) = self.0.try_wait() {
             // The descendants of `migckpt restore` are the restored process and its children.
             for pid in descendants(self.pid()) {
-                let _ = kill(Pid::from_raw(pid), Signal::SIGKILL);
+                let _ = kill(pid, libc::SIGKILL);
             }
         }
         let _ = self.0.kill();
@@ -145,14 +144,13 @@ impl Running {
 
 /// System calls and states of processes, for the reader of a failure.
 fn doing(pids: &[i32]) -> String {
-    let read = |path: String| fs::read_to_string(path).unwrap_or_default().trim().to_string();
     let mut text = String::new();
     for pid in pids {
         for task in fs::read_dir(format!("/proc/{pid}/task")).into_iter().flatten().flatten() {
-            let (task, status) = (task.path(), read(format!("{}/status", task.path().display())));
-            let line =
-                |key: &str| status.lines().find(|line| line.starts_with(key)).unwrap_or_default().to_string();
-            let of = |file: &str| read(format!("{}/{file}", task.display()));
+            let task = task.path();
+            let of = |file: &str| fs::read_to_string(task.join(file)).unwrap_or_default().trim().to_string();
+            let status = of("status");
+            let line = |key: &str| status.lines().find(|line| line.starts_with(key)).unwrap_or_default();
             text += &format!(
                 "\n{pid} {} {} {} {} call {} in {}",
                 task.display(),
@@ -173,6 +171,16 @@ impl Case {
         let dir = tempfile::tempdir().expect("a directory");
         fs::set_permissions(dir.path(), fs::Permissions::from_mode(0o777)).expect("for everybody");
         Case { dir }
+    }
+
+    /// The directory of a test that is to go on ([`can_run`]).
+    pub fn begin() -> Option<Case> {
+        can_run().then(Case::new)
+    }
+
+    /// Like [`Case::begin`], for a test that needs a program.
+    pub fn needing(program: &str) -> Option<Case> {
+        (can_run() && installed(program)).then(Case::new)
     }
 
     pub fn path(&self, name: &str) -> PathBuf {
@@ -205,12 +213,24 @@ impl Case {
         running
     }
 
+    /// Starts a program, and waits until it has made the file `ready`.
+    pub fn start_ready(&self, program: &str, arguments: &[&str]) -> Running {
+        let running = self.start(program, arguments);
+        self.await_ready(running.pid());
+        running
+    }
+
     /// Starts a case of the [`victim`], and waits until it is prepared.
     pub fn start_victim(&self, name: &str) -> Running {
         let dir = self.dir.path().to_str().expect("UTF-8");
-        let running = self.start(victim().to_str().expect("UTF-8"), &[name, dir]);
-        self.await_ready(running.pid());
-        running
+        self.start_ready(victim().to_str().expect("UTF-8"), &[name, dir])
+    }
+
+    /// Starts a case of the [`victim`], and saves it to `img`. Returns its PID.
+    pub fn saved_victim(&self, name: &str) -> i32 {
+        let mut running = self.start_victim(name);
+        self.dump(&mut running);
+        running.pid()
     }
 
     /// Starts a program of its own at `program`. It ends once there is a file `go`, so it cannot end before it is
@@ -306,9 +326,7 @@ impl Case {
     pub fn await_restored(&self, pid: i32) {
         let is_let_go = || {
             let exe = fs::read_link(format!("/proc/{pid}/exe"));
-            let status = fs::read_to_string(format!("/proc/{pid}/status")).unwrap_or_default();
-            exe.is_ok_and(|exe| exe != Path::new(env!("CARGO_BIN_EXE_migckpt")))
-                && status.contains("TracerPid:\t0\n")
+            exe.is_ok_and(|exe| exe != Path::new(env!("CARGO_BIN_EXE_migckpt"))) && tracer(pid) == Some(0)
         };
         assert!(comes_true(is_let_go), "it is not restored: {}", self.output());
     }

@@ -65,10 +65,7 @@ touch go; wait $r"#;
 
 #[test]
 fn a_number_that_is_taken() {
-    if !can_run() || !installed("python3") {
-        return;
-    }
-    let case = Case::new();
+    let Some(case) = Case::needing("python3") else { return };
     let program = "pid = os.getpid()\npause()\ncheck('its PID', os.getpid(), pid)\ncheck('in /proc', os.readlink('/proc/self'), str(pid))";
     let running = prepared(&case, program);
     case.save(running.pid(), &["--leave-running"]);

@@ -1,17 +1,13 @@
 //! CPUs that lack something, and programs of another architecture.
 
 use super::harness::{Case, can_run, installed, skip_this};
-use crate::common::wait::await_state;
+use crate::common::wait::{await_state, exists, tracer};
 use std::fs;
-use std::path::Path;
 use std::process::Command;
 
 #[test]
 fn a_cpu_that_lacks_instructions() {
-    if !can_run() {
-        return;
-    }
-    let case = Case::new();
+    let Some(case) = Case::begin() else { return };
     let mut running = case.start_until_go(&case.path("program"));
     case.dump(&mut running);
     case.go();
@@ -27,7 +23,7 @@ fn a_cpu_that_lacks_instructions() {
     let said = case.restore_ends_with(4, &[]);
     assert!(said.contains("lacks: 3dnowext, 3dnow (it ran on one of long ago)"), "{said}");
     assert!(said.contains("--other-cpu"), "{said}");
-    assert!(!Path::new(&format!("/proc/{}", running.pid())).exists());
+    assert!(!exists(running.pid()));
     case.restore_ends_with(0, &["--other-cpu"]);
 }
 
@@ -55,6 +51,5 @@ fn a_32_bit_program() {
     await_state(running.pid(), 'S');
     case.refuses(running.pid(), &[], "it is a 32-bit program");
     await_state(running.pid(), 'S');
-    let status = fs::read_to_string(format!("/proc/{}/status", running.pid())).expect("it runs on");
-    assert!(status.contains("TracerPid:\t0"), "{status}");
+    assert_eq!(tracer(running.pid()), Some(0));
 }

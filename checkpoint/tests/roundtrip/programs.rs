@@ -18,16 +18,15 @@ fn input(path: &Path, lines: u32) {
     fs::write(path, text).expect("writes the input");
 }
 
-/// Runs a program undisturbed, and then again while it is moved up to five times: the output must be the same.
-/// `options` are those of `migckpt dump`.
-pub fn same_output_with(options: &[&str], program: &str, arguments: &[&str], lines: u32, least_moves: u32) {
+/// Runs a program undisturbed, and then again while its tree is moved up to five times: the output must be the same.
+pub fn same_output(program: &str, arguments: &[&str], lines: u32, least_moves: u32) {
     if !can_run() {
         return;
     }
     // On a quick machine, the program may end after too few moves. It then runs again.
     let mut moves = 0;
     for _ in 0..20 {
-        moves += compare_once(options, program, arguments, lines);
+        moves += compare_once(program, arguments, lines);
         if moves >= least_moves {
             return;
         }
@@ -36,7 +35,7 @@ pub fn same_output_with(options: &[&str], program: &str, arguments: &[&str], lin
 }
 
 /// Compares an undisturbed run with a moved one. Returns the number of moves.
-fn compare_once(options: &[&str], program: &str, arguments: &[&str], lines: u32) -> u32 {
+fn compare_once(program: &str, arguments: &[&str], lines: u32) -> u32 {
     let case = Case::new();
     input(&case.path("input"), lines);
     let plain = Command::new(program)
@@ -61,7 +60,7 @@ fn compare_once(options: &[&str], program: &str, arguments: &[&str], lines: u32)
         }
         let image = case.path("img");
         let (pid, to) = (pid.to_string(), image.to_str().expect("UTF-8"));
-        let done = run(&[&["dump", &pid, "--to", to], options].concat());
+        let done = run(&["dump", &pid, "--to", to, "--tree"]);
         if !done.status.success() {
             let why = String::from_utf8_lossy(&done.stderr).into_owned();
             if why.contains("is traced by") || why.contains("(vfork or clone)") {

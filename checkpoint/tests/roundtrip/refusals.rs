@@ -2,9 +2,8 @@
 //! And how restored processes end.
 
 use super::harness::{Case, can_run, migckpt};
-use crate::common::wait::{await_state, exists};
-use nix::sys::signal::{Signal, kill};
-use nix::unistd::Pid;
+use crate::common::wait::{await_state, exists, tracer};
+use linux::wait::kill;
 use std::fs;
 use std::process::Stdio;
 
@@ -13,17 +12,13 @@ const UNTIL_GO: &str = "import os, time\nwhile not os.path.exists('go'): time.sl
 
 fn saved(case: &Case, program: &str, arguments: &[&str]) -> i32 {
     let mut running = case.start_asleep(program, arguments);
-    let pid = running.pid();
     case.dump(&mut running);
-    pid
+    running.pid()
 }
 
 #[test]
 fn a_number_in_use() {
-    if !can_run() {
-        return;
-    }
-    let case = Case::new();
+    let Some(case) = Case::begin() else { return };
     let pid = saved(&case, "sleep", &["300"]);
     let first = case.restore();
     case.await_restored(pid);
@@ -47,58 +42,44 @@ fn its_end_is_its_own() {
 
 #[test]
 fn signals_are_passed_on() {
-    if !can_run() {
-        return;
-    }
-    let case = Case::new();
+    let Some(case) = Case::begin() else { return };
     let pid = saved(&case, "sleep", &["300"]);
     let mut restored = case.restore();
     case.await_restored(pid);
-    kill(Pid::from_raw(restored.pid()), Signal::SIGTERM).expect("signals");
+    kill(restored.pid(), libc::SIGTERM).expect("signals");
     assert_eq!(restored.end().code(), Some(128 + 15));
     assert!(!exists(pid));
 }
 
 #[test]
 fn detached_it_goes_on_alone() {
-    if !can_run() {
-        return;
-    }
-    let case = Case::new();
+    let Some(case) = Case::begin() else { return };
     let pid = saved(&case, "sleep", &["300"]);
     case.restore_ends_with(0, &["--detach"]);
-    assert!(exists(pid));
-    let status = fs::read_to_string(format!("/proc/{pid}/status")).expect("status");
-    assert!(status.contains("TracerPid:\t0"), "{status}");
-    kill(Pid::from_raw(pid), Signal::SIGKILL).expect("kills");
+    assert_eq!(tracer(pid), Some(0));
+    kill(pid, libc::SIGKILL).expect("kills");
 }
 
 #[test]
 fn a_stopped_process_stays_stopped() {
-    if !can_run() {
-        return;
-    }
-    let case = Case::new();
+    let Some(case) = Case::begin() else { return };
     let mut running = case.start_asleep("python3", &["-c", UNTIL_GO]);
-    let pid = Pid::from_raw(running.pid());
-    kill(pid, Signal::SIGSTOP).expect("stops");
-    await_state(pid.as_raw(), 'T');
+    let pid = running.pid();
+    kill(pid, libc::SIGSTOP).expect("stops");
+    await_state(pid, 'T');
     case.dump(&mut running);
     case.go();
     let mut restored = case.restore();
-    case.await_restored(pid.as_raw());
+    case.await_restored(pid);
     // A process that ran would find `go`, and end.
-    await_state(pid.as_raw(), 'T');
-    kill(pid, Signal::SIGCONT).expect("continues");
+    await_state(pid, 'T');
+    kill(pid, libc::SIGCONT).expect("continues");
     assert!(restored.end().success());
 }
 
 #[test]
 fn a_damaged_image() {
-    if !can_run() {
-        return;
-    }
-    let case = Case::new();
+    let Some(case) = Case::begin() else { return };
     let pid = saved(&case, "sleep", &["300"]);
     let file = case.path("img/process.img");
     let whole = fs::read(&file).expect("reads the image");
@@ -117,15 +98,12 @@ fn a_damaged_image() {
     // The undamaged image still works.
     fs::write(&file, &whole).expect("writes");
     assert_eq!(case.try_restore(&["--detach"]).0, Some(0));
-    kill(Pid::from_raw(pid), Signal::SIGKILL).expect("kills");
+    kill(pid, libc::SIGKILL).expect("kills");
 }
 
 #[test]
 fn a_replaced_file() {
-    if !can_run() {
-        return;
-    }
-    let case = Case::new();
+    let Some(case) = Case::begin() else { return };
     let program = case.path("program");
     let mut running = case.start_until_go(&program);
     let pid = running.pid();
@@ -146,9 +124,7 @@ fn a_replaced_file() {
 
 #[test]
 fn a_filter_that_asks_a_supervisor() {
-    if !can_run() {
-        return;
-    }
+    let Some(case) = Case::begin() else { return };
     let code = "import ctypes, struct, time\nlibc = ctypes.CDLL(None)\n\
         code = struct.pack('<HBBIHBBIHBBIHBBI', 32, 0, 0, 0, 21, 0, 1, 140, 6, 0, 0, 0x7fc00000, 6, 0, 0, 0x7fff0000)\n\
         place = ctypes.create_string_buffer(code)\n\
@@ -156,19 +132,14 @@ fn a_filter_that_asks_a_supervisor() {
         libc.prctl(38, 1, 0, 0, 0)\n\
         assert libc.prctl(22, 2, program, 0, 0) == 0\n\
         open('ready', 'w'); time.sleep(60)";
-    let case = Case::new();
-    let running = case.start("python3", &["-c", code]);
-    case.await_ready(running.pid());
+    let running = case.start_ready("python3", &["-c", code]);
     case.refuses(running.pid(), &[], "its seccomp filter asks a supervisor");
     assert!(exists(running.pid()));
 }
 
 #[test]
 fn through_a_pipe() {
-    if !can_run() {
-        return;
-    }
-    let case = Case::new();
+    let Some(case) = Case::begin() else { return };
     let code = format!("print('before', flush=True)\n{UNTIL_GO}print('after')");
     let mut running = case.start_asleep("python3", &["-c", &code]);
     let mut dump = migckpt();
@@ -188,19 +159,13 @@ fn through_a_pipe() {
 
 /// Starts a Python program with something that cannot be saved. The dump must name that, and the program must run on.
 fn refused(code: &str, words: &str) {
-    if !can_run() {
-        return;
-    }
+    let Some(case) = Case::begin() else { return };
     let begin = "import ctypes, os, time\nlibc = ctypes.CDLL(None, use_errno=True)\n";
     let end = "\nopen('ready', 'w'); time.sleep(60)";
-    let case = Case::new();
-    let running = case.start("python3", &["-c", &format!("{begin}{code}{end}")]);
-    case.await_ready(running.pid());
+    let running = case.start_ready("python3", &["-c", &format!("{begin}{code}{end}")]);
     let (code, text) = case.try_save(running.pid(), &[]);
     assert!(code != Some(0) && text.contains(words), "{code:?}: {text}");
-    assert!(exists(running.pid()));
-    let status = || fs::read_to_string(format!("/proc/{}/status", running.pid())).expect("status");
-    assert!(status().contains("TracerPid:\t0"), "{}", status());
+    assert_eq!(tracer(running.pid()), Some(0));
     // If the process had to be stopped to be asked, it goes back to sleep when it gets a CPU.
     await_state(running.pid(), 'S');
 }

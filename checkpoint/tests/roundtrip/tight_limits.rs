@@ -55,10 +55,7 @@ pause(); check('pending', (signal.sigpending(), resource.getrlimit(resource.RLIM
 
 #[test]
 fn a_file_below_the_longest_path_is_not_left_out() {
-    if !can_run() || !installed("python3") {
-        return;
-    }
-    let case = Case::new();
+    let Some(case) = Case::needing("python3") else { return };
     let running = prepared(
         &case,
         "at = None

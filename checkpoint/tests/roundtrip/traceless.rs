@@ -6,10 +6,9 @@
 //! TRACELESS_ROUNDS=1000 cargo test --release --test roundtrip traceless
 //! ```
 
-use super::harness::{Case, can_run, migckpt};
+use super::harness::{Case, migckpt};
 use crate::common::wait::{await_call, await_state, comes_true};
-use nix::sys::signal::{Signal, kill};
-use nix::unistd::Pid;
+use linux::wait::kill;
 use std::collections::BTreeMap;
 use std::fs;
 use std::process::Stdio;
@@ -100,13 +99,9 @@ fn look(pid: i32) -> BTreeMap<String, String> {
 
 #[test]
 fn a_dump_leaves_no_trace() {
-    if !can_run() {
-        return;
-    }
+    let Some(case) = Case::begin() else { return };
     let rounds = std::env::var("TRACELESS_ROUNDS").ok().and_then(|text| text.parse().ok()).unwrap_or(25);
-    let case = Case::new();
-    let mut running = case.start("python3", &["-c", VICTIM]);
-    case.await_ready(running.pid());
+    let mut running = case.start_ready("python3", &["-c", VICTIM]);
     let pid = running.pid();
     await_call(pid, libc::SYS_pause);
     // The other threads wait for Python's lock with a time-out, and for their event without one.
@@ -131,7 +126,7 @@ fn a_dump_leaves_no_trace() {
         let changed: Vec<_> = before.iter().filter(|(key, value)| after.get(*key) != Some(value)).collect();
         assert!(changed.is_empty() && after.len() == before.len(), "round {round}: {changed:#?} {after:#?}");
     }
-    kill(Pid::from_raw(pid), Signal::SIGTERM).expect("it is there");
+    kill(pid, libc::SIGTERM).expect("it is there");
     assert!(running.end().success());
     assert_eq!(case.output(), "whole 1 True 4 True 3\n");
 }

@@ -1,6 +1,6 @@
 //! One test for each kernel feature.
 
-use super::harness::{Case, can_run, descendants, skip_this};
+use super::harness::{Case, descendants, skip_this};
 use crate::common::wait::{exists, until};
 use std::time::Duration;
 
@@ -11,10 +11,7 @@ pub fn survives_times(name: &str, times: usize) {
 
 /// Like [`survives_times`], with further arguments for the dump.
 pub fn survives_saved(name: &str, times: usize, arguments: &[&str]) {
-    if !can_run() {
-        return;
-    }
-    let case = Case::new();
+    let Some(case) = Case::begin() else { return };
     let mut running = case.start_victim(name);
     let pid = running.pid();
     let save = || {

@@ -4,8 +4,8 @@
 use super::harness::{Case, can_run, skip_this};
 use crate::common::wait::await_state;
 use linux::thread_kick::signal_thread;
-use nix::sys::signal::{Signal, kill};
-use nix::unistd::Pid;
+use linux::wait::kill;
+use nix::sys::signal::Signal;
 use std::fs;
 use std::time::Duration;
 
@@ -14,9 +14,9 @@ use std::time::Duration;
 fn with_handlers(restored: bool) {
     let case = Case::new();
     let mut running = case.start_victim("handlers");
-    let pid = Pid::from_raw(running.pid());
-    kill(pid, Signal::SIGSTOP).expect("stops");
-    await_state(pid.as_raw(), 'T');
+    let pid = running.pid();
+    kill(pid, libc::SIGSTOP).expect("stops");
+    await_state(pid, 'T');
     for line in fs::read_to_string(case.path("threads")).expect("threads").lines() {
         let (tid, signal) = line.split_once(' ').expect("two numbers");
         let number: i32 = signal.parse().expect("a number");
@@ -29,9 +29,9 @@ fn with_handlers(restored: bool) {
     } else {
         case.save(pid, &["--leave-running"]);
     }
-    await_state(pid.as_raw(), 'T');
+    await_state(pid, 'T');
     case.go();
-    kill(pid, Signal::SIGCONT).expect("continues");
+    kill(pid, libc::SIGCONT).expect("continues");
     case.passes(running, "handlers");
 }
 

@@ -6,6 +6,7 @@ use crate::harness::{Case, Running, can_run, installed, own_terminals, run};
 use nix::mount::{MsFlags, mount, umount};
 use std::fs::{self, File};
 use std::io::Write;
+use std::os::unix::fs::MetadataExt;
 
 /// Starts a program, and saves it when it has read a part of its input. The dump ends the program unless `more` says
 /// otherwise.
@@ -32,11 +33,8 @@ const READER: &str =
 
 #[test]
 fn an_input() {
-    if !can_run() || !installed("python3") {
-        return;
-    }
+    let Some(case) = Case::needing("python3") else { return };
     let lines = |count: usize| (0..count).map(|n| format!("{n}\n")).collect::<String>();
-    let case = Case::new();
     let input = case.path("input");
     fs::write(&input, lines(200_000)).expect("an input");
     drop(saved(&case, READER, &[]));
@@ -67,10 +65,7 @@ fn an_input() {
 
 #[test]
 fn a_library_overwritten_in_place() {
-    if !can_run() || !installed("python3") {
-        return;
-    }
-    let case = Case::new();
+    let Some(case) = Case::needing("python3") else { return };
     let program = case.path("program");
     let mut running = case.start_until_go(&program);
     case.dump(&mut running);
@@ -132,10 +127,7 @@ fn a_log_that_went_on() {
 /// A restored process has written to its log, is lost, and is restored again: it writes the same lines.
 #[test]
 fn a_log_of_an_image_that_is_restored_again() {
-    if !can_run() || !installed("python3") {
-        return;
-    }
-    let case = Case::new();
+    let Some(case) = Case::needing("python3") else { return };
     drop(saved(&case, "f = open('log', 'a', buffering=1)\npause()\nf.write('two\\n')", &[]));
     case.go();
     let restore = |more: &[&str]| {
@@ -151,11 +143,8 @@ fn a_log_of_an_image_that_is_restored_again() {
 /// A process that is saved alone shares its output with the script that has started it, and the script goes on.
 #[test]
 fn an_output_that_others_write_too() {
-    if !can_run() || !installed("python3") {
-        return;
-    }
+    let Some(case) = Case::needing("python3") else { return };
     let program = "f = open('log', 'w', buffering=1)\nf.write('one\\n')\npause()\nf.write('two\\n')";
-    let case = Case::new();
     drop(saved(&case, program, &[]));
     let log = case.path("log");
     let read = || fs::read_to_string(&log).expect("a log");
@@ -177,14 +166,11 @@ fn an_output_that_others_write_too() {
 /// Logs that are moved away without anything in their place (logrotate(8), nocreate).
 #[test]
 fn outputs_that_are_gone() {
-    if !can_run() || !installed("python3") {
-        return;
-    }
+    let Some(case) = Case::needing("python3") else { return };
     let program = "a, b = open('a', 'a', buffering=1), open('b', 'w', buffering=1); os.chmod('a', 0o640)
 a.write('one\\n'); b.write('one\\n')
 pause()
 a.write('two\\n'); b.write('two\\n')";
-    let case = Case::new();
     drop(saved(&case, program, &[]));
     ["a", "b"].into_iter().for_each(|name| fs::remove_file(case.path(name)).expect("removes"));
     case.restore_ends_with(0, &["--dry-run"]);
@@ -194,23 +180,17 @@ a.write('two\\n'); b.write('two\\n')";
     for name in ["a", "b"] {
         assert_eq!(fs::read_to_string(case.path(name)).expect("reads"), "two\n");
     }
-    let mode = std::os::unix::fs::PermissionsExt::mode(
-        &fs::metadata(case.path("a")).expect("is there").permissions(),
-    );
-    assert_eq!(mode & 0o777, 0o640);
+    assert_eq!(fs::metadata(case.path("a")).expect("is there").mode() & 0o777, 0o640);
 }
 
 /// A process that writes in the middle of a file cannot go on in another file.
 #[test]
 fn an_output_that_was_replaced() {
-    if !can_run() || !installed("python3") {
-        return;
-    }
+    let Some(case) = Case::needing("python3") else { return };
     let program =
         "f = os.open('table', os.O_WRONLY | os.O_CREAT); os.write(f, b'0123456789'); os.lseek(f, 5, 0)
 pause()
 os.write(f, b'five')";
-    let case = Case::new();
     drop(saved(&case, program, &[]));
     fs::write(case.path("table"), "abc").expect("writes");
     let (code, text) = restore(&case, &[]);
@@ -244,9 +224,7 @@ fn a_directory_in_the_place_of_another() {
 /// A small file that is written through memory alone, as a Java program's `/tmp/hsperfdata_USER/PID`.
 #[test]
 fn a_mapped_file_that_was_tidied_away() {
-    if !can_run() || !installed("python3") {
-        return;
-    }
+    let Some(case) = Case::needing("python3") else { return };
     let program = r#"
 import mmap
 os.mkdir("data"); fd = os.open("data/counters", os.O_RDWR | os.O_CREAT, 0o640); os.ftruncate(fd, 8192)
@@ -259,7 +237,6 @@ ctypes.memmove(at, b"C", 1)
 check("in the file", open("data/counters", "rb").read(7), b"Counted")
 check("its mode", oct(os.stat("data/counters").st_mode), "0o100640")
 "#;
-    let case = Case::new();
     drop(saved(&case, program, &[]));
     fs::remove_dir_all(case.path("data")).expect("removes");
     let (code, text) = restore(&case, &[]);
@@ -309,10 +286,7 @@ check("written", shared[4096:4102], b"Second")
 /// An image is restored twice: generators of random numbers in its memory cannot know that there are two of them.
 #[test]
 fn an_image_restored_again() {
-    if !can_run() {
-        return;
-    }
-    let case = Case::new();
+    let Some(case) = Case::begin() else { return };
     let mut running = case.start_until_go(&case.path("program"));
     case.dump(&mut running);
     case.go();
@@ -322,10 +296,7 @@ fn an_image_restored_again() {
 
 #[test]
 fn the_image_of_another_process() {
-    if !can_run() {
-        return;
-    }
-    let case = Case::new();
+    let Some(case) = Case::begin() else { return };
     let (first, second) = (case.start("sleep", &["60"]), case.start("sleep", &["60"]));
     let image = case.path("img");
     let dump = |running: &Running, more: &[&str]| {

@@ -1,7 +1,7 @@
 //! Programs whose file is gone: deleted, replaced by an upgrade, or never in any directory.
 
 use super::open_files::{prepared, survives};
-use crate::harness::{Case, can_run, installed, run};
+use crate::harness::{Case, run};
 use std::fs;
 use std::process::Command;
 
@@ -87,10 +87,7 @@ check("it is there", os.path.samefile("/proc/self/exe", "copy (deleted)"), True)
 /// A deleted program of two processes, as after an upgrade: each can be saved alone.
 #[test]
 fn a_deleted_program_of_two() {
-    if !can_run() {
-        return;
-    }
-    let case = Case::new();
+    let Some(case) = Case::begin() else { return };
     let program = case.path("program");
     let mut running = case.start_until_go(&program);
     let other = case.start(program.to_str().expect("UTF-8"), &["-c", "sleep 60; :"]);
@@ -103,10 +100,7 @@ fn a_deleted_program_of_two() {
 /// An image with its programs, which needs none of the installed ones.
 #[test]
 fn programs_in_the_image() {
-    if !can_run() {
-        return;
-    }
-    let case = Case::new();
+    let Some(case) = Case::begin() else { return };
     let program = case.path("program");
     let mut running = case.start_until_go(&program);
     let (pid, image) = (running.pid().to_string(), case.path("img"));
@@ -123,10 +117,7 @@ fn programs_in_the_image() {
 /// A program that is built anew, or upgraded, while one of its processes is an image.
 #[test]
 fn a_program_that_was_replaced_since_the_dump() {
-    if !can_run() {
-        return;
-    }
-    let case = Case::new();
+    let Some(case) = Case::begin() else { return };
     let (program, other) = (case.path("program"), case.path("other"));
     let mut running = case.start_until_go(&program);
     case.dump(&mut running);
@@ -165,10 +156,7 @@ os.chdir(top)
 /// An object that a restore cannot make again is named while the process still runs.
 #[test]
 fn what_a_restore_could_not_make() {
-    if !can_run() || !installed("python3") {
-        return;
-    }
-    let case = Case::new();
+    let Some(case) = Case::needing("python3") else { return };
     // The file is on a file system that was since taken out of the tree (umount -l).
     let program = "import ctypes\nos.mkdir('m')\nassert libc.unshare(0) == 0\nf = os.open('m', os.O_RDONLY)\n\
                    assert libc.mount(b'none', b'm', b'tmpfs', 0, None) == 0\nf = open('m/data', 'w+'); f.write('kept'); f.flush()\n\

@@ -1,7 +1,7 @@
 //! Open files of every kind. A Python program prepares them, is saved and restored twice, checks whether all is as it
 //! was, and prints the differences.
 
-use crate::harness::{Case, Running, can_run, installed};
+use crate::harness::{Case, Running, can_run};
 use std::fs;
 
 /// Python code at the beginning of every program here. `pause` tells that all is prepared, and returns when the program
@@ -34,19 +34,13 @@ def end():
 
 /// Starts the program and waits until it is prepared.
 pub fn prepared(case: &Case, program: &str) -> Running {
-    let running = case.start("python3", &["-c", &format!("{PRELUDE}{program}\nend()\n")]);
-    case.await_ready(running.pid());
-
-    running
+    case.start_ready("python3", &["-c", &format!("{PRELUDE}{program}\nend()\n")])
 }
 
 /// Saves a program with further arguments for the dump and restores it, twice, and lets it check itself.
 #[track_caller]
 fn survives_saved(program: &str, more: &[&str]) {
-    if !can_run() || !installed("python3") {
-        return;
-    }
-    let case = Case::new();
+    let Some(case) = Case::needing("python3") else { return };
     let mut running = prepared(&case, program);
     let pid = running.pid();
     case.save(pid, more);

@@ -1,7 +1,7 @@
 //! Pipes and FIFOs.
 
 use super::open_files::{prepared, survives, survives_as_tree};
-use crate::harness::{Case, can_run};
+use crate::harness::Case;
 use std::fs;
 
 /// Pipes whose packets must keep their boundaries, with sizes of their own, and with several readers and writers that
@@ -121,10 +121,7 @@ fn fifos_in_every_mode() {
 
 #[test]
 fn a_fifo_to_somebody_else() {
-    if !can_run() {
-        return;
-    }
-    let case = Case::new();
+    let Some(case) = Case::begin() else { return };
     let fifo = case.path("fifo");
     nix::unistd::mkfifo(&fifo, nix::sys::stat::Mode::S_IRWXU).expect("a FIFO");
     let program = "f = os.open('fifo', os.O_RDONLY | os.O_NONBLOCK)\npause()";

@@ -360,10 +360,7 @@ while len(found) < 4:
         wd, mask, _, length = struct.unpack('iIII', data[:16]); data = data[16 + length:]
         found.add((wd, mask))
 check('told', found, {(wd, mask) for wd in ids[1:] for mask in (0x400, 0x8000)})";
-    if !can_run() {
-        return;
-    }
-    let case = Case::new();
+    let Some(case) = Case::begin() else { return };
     let mut running = prepared(&case, program);
     case.dump(&mut running);
     fs::remove_file(case.path("x")).and_then(|()| fs::remove_dir(case.path("d/e"))).expect("removes");

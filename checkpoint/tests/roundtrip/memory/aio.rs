@@ -1,11 +1,12 @@
 //! Asynchronous I/O contexts (io_setup(2)): they are saved with the events that nobody has taken, and only if no
 //! request is in flight.
 
-use crate::common::wait::until;
+use crate::common::wait::{tracer, until};
 use crate::harness::{Case, can_run, descendants, migckpt};
 use crate::victims::{survives_saved, survives_times};
 use checkpoint::image::{Backing, ContextImage, ProcessImage, Vma};
 use checkpoint::inspect::{Rules, inspect};
+use linux::wait::kill;
 use std::fs;
 use std::os::unix::fs::FileExt;
 use std::process::Stdio;
@@ -32,10 +33,7 @@ fn contexts_of_a_family() {
 /// is room.
 #[test]
 fn a_look_at_contexts_leaves_no_trace() {
-    if !can_run() {
-        return;
-    }
-    let case = Case::new();
+    let Some(case) = Case::begin() else { return };
     let running = case.start_victim("aio");
     let allowed = || {
         let status = fs::read_to_string(format!("/proc/{}/status", running.pid())).expect("status");
@@ -52,10 +50,7 @@ fn a_look_at_contexts_leaves_no_trace() {
 /// Requests that are in flight when the process is stopped are finished before it is saved.
 #[test]
 fn direct_requests_under_way() {
-    if !can_run() {
-        return;
-    }
-    let case = Case::new();
+    let Some(case) = Case::begin() else { return };
     let running = case.start_victim("aio-busy");
     for _ in 0..20 {
         assert_eq!(left_running(&case, running.pid()), Ok(()));
@@ -95,10 +90,7 @@ fn requests_in_flight() {
 /// The thread's call would end with EINTR, so the process is not stopped.
 #[test]
 fn a_request_that_is_being_submitted() {
-    if !can_run() {
-        return;
-    }
-    let case = Case::new();
+    let Some(case) = Case::begin() else { return };
     let running = case.start_victim("aio-submitting");
     let submits = |tid: i32| linux::proc::waits_in(tid, &[libc::SYS_io_submit]);
     until("the call", || linux::proc::tids(running.pid()).expect("threads").into_iter().any(submits));
@@ -144,10 +136,8 @@ fn whoever_looks_at_contexts_is_killed() {
         }
         std::thread::sleep(Duration::from_millis(2));
         // The tracer is killed. Its parent makes the process whole.
-        let status = fs::read_to_string(format!("/proc/{pid}/status")).expect("status");
-        let tracer = status.lines().find_map(|line| line.strip_prefix("TracerPid:\t")).map(str::parse::<i32>);
-        let tracer = nix::unistd::Pid::from_raw(tracer.expect("told").expect("a number"));
-        nix::sys::signal::kill(tracer, nix::sys::signal::Signal::SIGKILL).expect("killed");
+        kill(tracer(pid).filter(|&tracer| tracer != 0).expect("it is traced"), libc::SIGKILL)
+            .expect("killed");
         dump.wait().expect("waits");
         assert_eq!(state(), before);
     }
@@ -159,10 +149,7 @@ fn whoever_looks_at_contexts_is_killed() {
 /// parent.
 #[test]
 fn contexts_that_cannot_be_carried() {
-    if !can_run() {
-        return;
-    }
-    let case = Case::new();
+    let Some(case) = Case::begin() else { return };
     let running = case.start_victim("aio-family");
     let found = inspect(running.pid(), Rules::Homed).expect("looks").blockers;
     assert!(found.iter().any(|blocker| blocker.what.ends_with(": an asynchronous I/O context")), "{found:?}");
@@ -220,13 +207,8 @@ fn lengthen(image: &mut ProcessImage, length: u64) {
 
 #[test]
 fn contexts_that_lie() {
-    if !can_run() {
-        return;
-    }
-    let case = Case::new();
-    let mut running = case.start_victim("aio");
-    let pid = running.pid();
-    case.dump(&mut running);
+    let Some(case) = Case::begin() else { return };
+    let pid = case.saved_victim("aio");
     fs::create_dir(case.path("lie")).expect("made");
     let in_use = || fs::read_to_string("/proc/sys/fs/aio-nr").expect("told");
     for (what, lie) in LIES {

@@ -11,45 +11,30 @@ use std::fs;
 
 const KILOBYTES: u64 = 2048;
 
+/// Saves and restores a victim with a pool of `pages` pages, all of which must come back.
+fn survives_with(kilobytes: u64, pages: u64, name: &str, times: usize, arguments: &[&str]) {
+    if can_run()
+        && let Some(pool) = Pool::reserve(kilobytes, pages)
+    {
+        survives_saved(name, times, arguments);
+        pool.await_free(pages);
+    }
+}
+
 #[test]
 fn huge_pages() {
-    if !can_run() {
-        return;
-    }
-    if let Some(pool) = Pool::reserve(KILOBYTES, 17) {
-        survives_saved("huge-pages", 3, &[]);
-        pool.await_free(17);
-    }
+    survives_with(KILOBYTES, 17, "huge-pages", 3, &[]);
 }
 
 #[test]
 fn huge_pages_of_a_family() {
-    if !can_run() {
-        return;
-    }
     // With one more copied page, there would not be enough.
-    if let Some(pool) = Pool::reserve(KILOBYTES, 15) {
-        survives_saved("huge-family", 3, &["--tree"]);
-        pool.await_free(15);
-    }
+    survives_with(KILOBYTES, 15, "huge-family", 3, &["--tree"]);
 }
 
 #[test]
 fn huge_pages_of_a_gibibyte() {
-    if !can_run() {
-        return;
-    }
-    if let Some(pool) = Pool::reserve(1 << 20, 1) {
-        survives_saved("huge-gigabyte", 2, &[]);
-        pool.await_free(1);
-    }
-}
-
-/// Starts a victim and saves it; gives its PID.
-fn saved(case: &Case, name: &str) -> i32 {
-    let mut running = case.start_victim(name);
-    case.dump(&mut running);
-    running.pid()
+    survives_with(1 << 20, 1, "huge-gigabyte", 2, &[]);
 }
 
 #[test]
@@ -59,7 +44,7 @@ fn too_few_huge_pages() {
     }
     let Some(pool) = Pool::reserve(KILOBYTES, 17) else { return };
     let case = Case::new();
-    let pid = saved(&case, "huge-pages");
+    let pid = case.saved_victim("huge-pages");
     pool.await_free(17);
     // The pages run out before anything is made, where an object is filled, and where it is mapped.
     for free in [0, 9, 15, 16] {
@@ -72,7 +57,7 @@ fn too_few_huge_pages() {
     case.passes(case.restore(), "huge-pages");
     // Pages without a reservation are missed only when they are filled.
     let case = Case::new();
-    let pid = saved(&case, "huge-unreserved");
+    let pid = case.saved_victim("huge-unreserved");
     pool.set_free(2);
     let said = case.rejects("img", pid, "unreserved");
     assert!(said.contains("more huge pages of 2 MiB than it gets"), "{said}");
@@ -165,7 +150,7 @@ fn huge_pages_that_lie() {
     }
     let Some(pool) = Pool::reserve(KILOBYTES, 17) else { return };
     let case = Case::new();
-    let pid = saved(&case, "huge-pages");
+    let pid = case.saved_victim("huge-pages");
     fs::create_dir(case.path("lie")).expect("made");
     pool.await_free(17);
     for (what, lie) in LIES {

@@ -1,7 +1,7 @@
 //! Images of a kernel with another vDSO.
 
 use crate::common::wait::{comes_true, exists};
-use crate::harness::{Case, Running, can_run, installed};
+use crate::harness::Case;
 use checkpoint::image::{Backing, ProcessImage};
 use checkpoint::restore::HomeVdso;
 use linux::proc::elf::functions;
@@ -52,20 +52,11 @@ fn await_lines(case: &Case, known: usize) {
     assert!(comes_true(|| lines(case) >= known + 3), "it does not go on: {}", case.output());
 }
 
-fn saved(case: &Case) -> Running {
-    let mut running = case.start_victim("clocks");
-    case.dump(&mut running);
-    running
-}
-
 /// An image that is restored twice as if on another kernel each time, and once on the same kernel.
 #[test]
 fn an_image_of_another_kernel() {
-    if !can_run() {
-        return;
-    }
-    let case = Case::new();
-    let pid = saved(&case).pid();
+    let Some(case) = Case::begin() else { return };
+    let pid = case.saved_victim("clocks");
     let mut running = None;
     for round in 0..3 {
         let place = std::cell::Cell::new((0, 0));
@@ -82,10 +73,9 @@ fn an_image_of_another_kernel() {
         case.await_restored(pid);
         await_lines(&case, known);
         let (start, function) = place.get();
-        let same_place = maps(pid).contains(&format!("{start:x}-"))
-            && maps(pid)
-                .lines()
-                .any(|line| line.starts_with(&format!("{start:x}-")) && line.ends_with("[vdso]"));
+        let same_place = maps(pid)
+            .lines()
+            .any(|line| line.starts_with(&format!("{start:x}-")) && line.ends_with("[vdso]"));
         assert_eq!(same_place, round == 2, "round {round}: {}", maps(pid));
         assert_eq!(has_jump(pid, start + function), round < 2, "round {round}");
         assert_eq!(maps(pid).lines().filter(|line| line.ends_with("[vdso]")).count(), 1);
@@ -101,11 +91,8 @@ fn an_image_of_another_kernel() {
 /// A guest that has a copy of its vDSO while it is on another kernel, and gets its own vDSO back at home.
 #[test]
 fn a_guest_of_another_kernel_goes_home() {
-    if !can_run() {
-        return;
-    }
-    let case = Case::new();
-    let pid = saved(&case).pid();
+    let Some(case) = Case::begin() else { return };
+    let pid = case.saved_victim("clocks");
     let home = std::cell::RefCell::new(None);
     case.change(|image| {
         let function = functions(&image.mm.vdso)[b"gettimeofday".as_slice()];
@@ -136,10 +123,7 @@ fn a_guest_of_another_kernel_goes_home() {
 
 #[test]
 fn a_tree_of_another_kernel() {
-    if !can_run() {
-        return;
-    }
-    let case = Case::new();
+    let Some(case) = Case::begin() else { return };
     let code = "import os, time\n\
         child = os.fork()\n\
         open('ready', 'w').close()\n\
@@ -152,8 +136,7 @@ fn a_tree_of_another_kernel() {
         if child == 0: os._exit(7)\n\
         assert os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]) == 7\n\
         print('PASS tree')\n";
-    let mut running = case.start("python3", &["-c", code]);
-    case.await_ready(running.pid());
+    let mut running = case.start_ready("python3", &["-c", code]);
     let pid = running.pid();
     case.save(pid, &["--tree"]);
     running.end();
@@ -170,11 +153,8 @@ fn a_tree_of_another_kernel() {
 
 #[test]
 fn what_cannot_be_led_to_this_kernels() {
-    if !can_run() {
-        return;
-    }
-    let case = Case::new();
-    let pid = saved(&case).pid();
+    let Some(case) = Case::begin() else { return };
+    let pid = case.saved_victim("clocks");
     let whole = fs::read(case.path("img/process.img")).expect("an image");
     let refused = |change: fn(&mut ProcessImage), wanted: &str| {
         fs::write(case.path("img/process.img"), &whole).expect("written");
@@ -209,12 +189,8 @@ print "it goes on\n";
 
 #[test]
 fn a_process_without_one() {
-    if !can_run() || !installed("perl") {
-        return;
-    }
-    let case = Case::new();
-    let mut running = case.start("perl", &["-e", WITHOUT]);
-    case.await_ready(running.pid());
+    let Some(case) = Case::needing("perl") else { return };
+    let mut running = case.start_ready("perl", &["-e", WITHOUT]);
     let pid = running.pid();
     case.dump(&mut running);
     let restored = case.restore();
@@ -224,17 +200,13 @@ fn a_process_without_one() {
 
 #[test]
 fn a_handler_that_waits_above_the_vdso_is_refused_by_another_kernel() {
-    if !can_run() || !installed("cc") {
-        return;
-    }
-    let case = Case::new();
+    let Some(case) = Case::needing("cc") else { return };
     let (source, program) =
         (concat!(env!("CARGO_MANIFEST_DIR"), "/tests/programs/above_vdso.c"), case.path("above"));
     assert!(
         std::process::Command::new("cc").args([source, "-o"]).arg(&program).status().expect("cc").success()
     );
-    let mut running = case.start(program.to_str().expect("UTF-8"), &[]);
-    case.await_ready(running.pid());
+    let mut running = case.start_ready(program.to_str().expect("UTF-8"), &[]);
     case.dump(&mut running);
     case.change(make_another);
     let (_, said) = case.try_restore(&["--dry-run"]);

@@ -396,10 +396,7 @@ fn connecting() {
 /// as long each time.
 #[test]
 fn connections_go_on_after_a_dump() {
-    if !can_run() || !installed("python3") {
-        return;
-    }
-    let case = Case::new();
+    let Some(case) = Case::needing("python3") else { return };
     let running = prepared(&case, &program(CONNECTIONS));
     let pid = running.pid().to_string();
     for _ in 0..5 {
@@ -482,10 +479,7 @@ fn an_address_that_is_gone_when_it_comes_back() {
 /// An address that another process has taken by the time of the restore.
 #[test]
 fn a_taken_address() {
-    if !can_run() || !installed("python3") {
-        return;
-    }
-    let case = Case::new();
+    let Some(case) = Case::needing("python3") else { return };
     // The program has an address of its own, so that nobody else is given its port between the dump and the other
     // listener.
     let program = "l = socket.socket(); l.bind(('127.0.77.1', 0)); l.listen(); print(l.getsockname()[1], flush=True)\npause()";

@@ -16,13 +16,22 @@ fn started(case: &Case, program: &str) -> Option<Running> {
     (can_run() && installed("python3")).then(|| prepared(case, &format!("{SOCKETS}{program}")))
 }
 
-/// Saves a program, which ends it. Gives the exit status and the errors.
-fn dump(case: &Case, running: &mut Running, more: &[&str]) -> (Option<i32>, String) {
+/// Saves a program, which ends it. Gives the messages of the dump.
+#[track_caller]
+fn dump(case: &Case, running: &mut Running, more: &[&str]) -> String {
     let (code, said) = case.try_save(running.pid(), more);
-    if code == Some(0) {
-        running.end();
-    }
-    (code, said)
+    assert_eq!(code, Some(0), "{said}");
+    running.end();
+    said
+}
+
+/// Connects to the port that the program names in its file `port`.
+fn dial(case: &Case) -> TcpStream {
+    case.await_file("port");
+    // The file is written in one piece, but not at once.
+    let read = || fs::read_to_string(case.path("port")).ok()?.parse::<u16>().ok();
+    let port = std::iter::repeat_with(read).flatten().next().expect("a port");
+    TcpStream::connect(("127.0.0.1", port)).expect("connects")
 }
 
 /// Restores the program, lets it check itself, and expects that all is as it was.
@@ -65,7 +74,7 @@ fn a_client_of_a_server_with_a_name() {
     let program = "check('names', (log.getpeername(), hidden.getpeername()), names)
 check('sent', (put(log, b'done'), put(hidden, b'done too')), (4, 8))";
     let Some(mut running) = started(&case, &format!("{CLIENT}{program}")) else { return };
-    assert_eq!(dump(&case, &mut running, &[]), (Some(0), String::new()));
+    assert_eq!(dump(&case, &mut running, &[]), "");
     goes_on(&case);
     for (server, texts) in [(&log, [&b"begun"[..], b"done"]), (&hidden, [b"begun too", b"done too"])] {
         texts.into_iter().for_each(|text| hears(server, text));
@@ -80,7 +89,7 @@ fn a_server_that_is_gone_when_its_client_comes_back() {
 again = socket.socket(AF_UNIX, SOCK_DGRAM); again.bind(here + '/log')
 log.connect(here + '/log'); log.send(b'anew'); check('anew', again.recv(9), b'anew')";
     let Some(mut running) = started(&case, &format!("{CLIENT}{program}")) else { return };
-    assert_eq!(dump(&case, &mut running, &[]).0, Some(0));
+    dump(&case, &mut running, &[]);
     drop(servers);
     fs::remove_file(case.path("log")).expect("removes its name");
     goes_on(&case);
@@ -112,7 +121,7 @@ u.send(b'done'); u.settimeout(20); check('the answer', u.recv(9), b'heard')"
     let Some(mut running) = started(&case, &program) else { return };
     let mut text = [0; 9];
     let (_, first) = server.recv_from(&mut text).expect("a message");
-    assert_eq!(dump(&case, &mut running, &[]).0, Some(0));
+    dump(&case, &mut running, &[]);
     let answers = std::thread::spawn(move || {
         let (got, from) = server.recv_from(&mut text).expect("a message");
         server.send_to(b"heard", from).expect("sends");
@@ -137,10 +146,7 @@ k = socket.create_connection(l.getsockname()); s, _ = l.accept(); k.send(b'x'); 
 
 #[test]
 fn connections_of_tcp_end() {
-    if !can_run() {
-        return;
-    }
-    let case = Case::new();
+    let Some(case) = Case::begin() else { return };
     let listener = TcpListener::bind("127.0.0.1:0").expect("binds");
     let port = listener.local_addr().expect("bound").port().to_string();
     let image = case.path("img");
@@ -148,11 +154,7 @@ fn connections_of_tcp_end() {
         let serving = scope.spawn(|| {
             let (mut server, _) = listener.accept().expect("a client");
             server.write_all(b"first second").expect("writes");
-            case.await_file("port");
-            // The file is written in one piece, but not at once.
-            let read = || fs::read_to_string(case.path("port")).ok()?.parse::<u16>().ok();
-            let at = std::iter::repeat_with(read).flatten().next().expect("a port");
-            let mut client = TcpStream::connect(("127.0.0.1", at)).expect("connects");
+            let mut client = dial(&case);
             client.write_all(b"hello").and_then(|()| client.write_all(b"last")).expect("writes");
             client.shutdown(std::net::Shutdown::Write).expect("shuts");
             (server, client)
@@ -163,7 +165,7 @@ fn connections_of_tcp_end() {
     let Some((mut running, (mut server, mut client))) = met else { return };
     case.refuses(running.pid(), &[], "--tcp-close");
     assert!(!image.exists(), "an image was left");
-    assert_eq!(dump(&case, &mut running, &["--tcp-close"]).0, Some(0));
+    dump(&case, &mut running, &["--tcp-close"]);
     // The peers are told at once, as by the end of any process.
     for end in [&mut server, &mut client] {
         end.set_read_timeout(Some(LIMIT)).expect("set");
@@ -196,9 +198,8 @@ check('within', whole(b, 6), b'within')
 k, _ = l.accept(); check('who has come meanwhile', whole(k, 4), b'late')
 for x in (c, s, k): x.sendall(b'heard'); x.close()";
 
-/// Starts a program that is connected as [`KEPT`] says. Gives it with the other ends of the two connections, and its
-/// port.
-fn connected(case: &Case, program: &str) -> Option<(Running, TcpStream, TcpStream, u16)> {
+/// Starts a program that is connected as [`KEPT`] says. Gives it with the other ends of the two connections.
+fn connected(case: &Case, program: &str) -> Option<(Running, TcpStream, TcpStream)> {
     if !can_run() || !installed("python3") {
         return None;
     }
@@ -208,14 +209,11 @@ fn connected(case: &Case, program: &str) -> Option<(Running, TcpStream, TcpStrea
         let serving = scope.spawn(|| {
             let (mut server, _) = listener.accept().expect("a client");
             server.write_all(b"first").expect("writes");
-            case.await_file("port");
-            let read = || fs::read_to_string(case.path("port")).ok()?.parse::<u16>().ok();
-            let at = std::iter::repeat_with(read).flatten().next().expect("a port");
-            (server, TcpStream::connect(("127.0.0.1", at)).expect("connects"), at)
+            (server, dial(case))
         });
         let running = started(case, &program.replace("PORT", &port))?;
-        let (server, client, at) = serving.join().expect("serves");
-        Some((running, server, client, at))
+        let (server, client) = serving.join().expect("serves");
+        Some((running, server, client))
     })
 }
 
@@ -233,12 +231,11 @@ fn await_end(holder: i32) {
 #[test]
 fn connections_of_tcp_are_kept() {
     let case = Case::new();
-    let Some((mut running, mut server, mut client, port)) = connected(&case, KEPT) else { return };
+    let Some((mut running, mut server, mut client)) = connected(&case, KEPT) else { return };
     server.write_all(b" second").and_then(|()| client.write_all(b"hello,")).expect("writes");
-    let (code, said) = dump(&case, &mut running, &["--tcp-keep"]);
-    assert_eq!(code, Some(0), "{said}");
+    let said = dump(&case, &mut running, &["--tcp-keep"]);
     server.write_all(b" third.").and_then(|()| client.write_all(b" hello")).expect("writes");
-    let mut late = TcpStream::connect(("127.0.0.1", port)).expect("connects");
+    let mut late = dial(&case);
     late.write_all(b"late").expect("writes");
     // A restore that is a dry run takes nothing away.
     case.restore_ends_with(0, &["--dry-run"]);
@@ -258,13 +255,11 @@ fn connections_whose_holder_is_gone() {
     let program = KEPT.split("def whole").next().expect("its beginning").to_string()
         + "check('what had come', got(c), b' second'); check('and then', got(c), 'ECONNRESET')
 check('the client', got(s), 'ECONNRESET'); check('within', b.recv(9), b'within')";
-    let Some((mut running, mut server, _client, _)) = connected(&case, &program) else { return };
+    let Some((mut running, mut server, _client)) = connected(&case, &program) else { return };
     server.write_all(b" second").expect("writes");
-    let (code, said) = dump(&case, &mut running, &["--tcp-keep"]);
-    assert_eq!(code, Some(0), "{said}");
+    let said = dump(&case, &mut running, &["--tcp-keep"]);
     let holder = holder(&said);
-    let signal = nix::sys::signal::Signal::SIGTERM;
-    nix::sys::signal::kill(nix::unistd::Pid::from_raw(holder), signal).expect("is there");
+    linux::wait::kill(holder, libc::SIGTERM).expect("is there");
     let mut text = Vec::new();
     // The peer is told at once.
     let _ = server.read_to_end(&mut text);
@@ -287,6 +282,7 @@ os.write(2, b'begun'); pause(); os.write(2, b'done')";
     let Some(mut running) = started(&case, program) else { return };
     let (mut stream, mut text) = (journal.accept().expect("a client").0, [0; 5]);
     stream.read_exact(&mut text).expect("a message");
-    assert_eq!((&text, dump(&case, &mut running, &[]).0), (b"begun", Some(0)));
+    assert_eq!(&text, b"begun");
+    dump(&case, &mut running, &[]);
     assert_eq!(case.finish(case.restore()), "as it was\ndone");
 }

@@ -1,6 +1,6 @@
 //! Memory pages that parents and children share (copy-on-write) must stay shared.
 
-use crate::harness::{Case, can_run, run};
+use crate::harness::{Case, run};
 use std::fs;
 
 /// A parent with 16 MiB, and children that have written to some of it. Each checks by pagemap which of its pages are
@@ -102,12 +102,8 @@ print("\n".join(wrong) if wrong else "as it was", flush=True)
 
 #[test]
 fn copy_on_write_stays_shared() {
-    if !can_run() {
-        return;
-    }
-    let case = Case::new();
-    let mut running = case.start("python3", &["-c", FORKS]);
-    case.await_ready(running.pid());
+    let Some(case) = Case::begin() else { return };
+    let mut running = case.start_ready("python3", &["-c", FORKS]);
     let (pid, image) = (running.pid(), case.path("img"));
     let to = image.to_str().expect("UTF-8");
     // The second dump saves the processes that the first restore has made.

@@ -2,9 +2,9 @@
 //! are saved.
 
 use super::saved_descendants;
-use crate::common::wait::{await_call, comes_true, exists};
-use crate::harness::{Case, can_run, migckpt};
-use crate::programs::same_output_with;
+use crate::common::wait::{await_call, comes_true, exists, tracer};
+use crate::harness::{Case, migckpt};
+use crate::programs::same_output;
 use nix::sys::signal::{Signal, kill};
 use nix::sys::wait::{WaitPidFlag, waitpid};
 use nix::unistd::Pid;
@@ -36,12 +36,8 @@ print(generation(0), flush=True)
 
 #[test]
 fn two_hundred_generations() {
-    if !can_run() {
-        return;
-    }
-    let case = Case::new();
-    let mut running = case.start("python3", &["-c", CHAIN]);
-    case.await_ready(running.pid());
+    let Some(case) = Case::begin() else { return };
+    let mut running = case.start_ready("python3", &["-c", CHAIN]);
     let (root, image) = (running.pid(), case.path("img"));
     for _ in 0..2 {
         case.save(root, &["--tree"]);
@@ -62,22 +58,15 @@ const SMALL: &str = "import os, time\nos.setpgid(0, 0)\nfor n in range(6):\n  if
 /// A restorer that is killed at any moment leaves none of the processes that it was making.
 #[test]
 fn a_killed_restorer_leaves_nothing() {
-    if !can_run() {
-        return;
-    }
-    let case = Case::new();
-    let mut running = case.start("python3", &["-c", SMALL]);
-    case.await_ready(running.pid());
+    let Some(case) = Case::begin() else { return };
+    let mut running = case.start_ready("python3", &["-c", SMALL]);
     let (pid, image) = (running.pid(), case.path("img"));
     case.save(pid, &["--tree"]);
     running.end();
     let mut pids = saved_descendants(&case);
     pids.push(pid);
     let there = || pids.iter().copied().filter(|&pid| exists(pid));
-    let is_traced = |pid: i32| {
-        fs::read_to_string(format!("/proc/{pid}/status"))
-            .is_ok_and(|status| !status.contains("TracerPid:\t0\n"))
-    };
+    let is_traced = |pid: i32| tracer(pid).is_some_and(|tracer| tracer != 0);
     // The moments follow the restorer's progress, which depends on the machine: each new process, then ever later.
     let moments = (0..pids.len()).map(|count| (count, 0)).chain((0..).map(|step| (pids.len(), step * step)));
     let mut killed_at_work = 0;
@@ -132,20 +121,15 @@ while not os.path.exists("go"):
 
 #[test]
 fn a_vfork_is_waited_for() {
-    if !can_run() {
-        return;
-    }
-    let case = Case::new();
-    let running = case.start("python3", &["-c", VFORK, "300"]);
-    case.await_ready(running.pid());
+    let Some(case) = Case::begin() else { return };
+    let running = case.start_ready("python3", &["-c", VFORK, "300"]);
     await_call(running.pid(), libc::SYS_vfork);
     let pid = running.pid().to_string();
     case.refuses(&pid, &["--tree"], "is in vfork(2), until its child runs another program or ends");
     drop(running);
     // This child comes out of vfork(2) in time.
     let case = Case::new();
-    let mut running = case.start("python3", &["-c", VFORK, "1"]);
-    case.await_ready(running.pid());
+    let mut running = case.start_ready("python3", &["-c", VFORK, "1"]);
     let root = running.pid();
     case.save(root, &["--tree"]);
     running.end();
@@ -162,5 +146,5 @@ const SHORT_LIVES: &str = "import os, sys, threading, time\ntotal = 0\nfor n in 
 
 #[test]
 fn children_that_end_while_they_are_saved() {
-    same_output_with(&["--tree"], "python3", &["-c", SHORT_LIVES, "200"], 10, 3);
+    same_output("python3", &["-c", SHORT_LIVES, "200"], 10, 3);
 }

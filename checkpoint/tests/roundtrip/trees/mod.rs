@@ -6,8 +6,8 @@ mod leaders;
 mod reports;
 mod shares;
 
-use super::harness::{Case, can_run, installed, migckpt, run};
-use super::programs::same_output_with;
+use super::harness::{Case, Running, installed, migckpt, run};
+use super::programs::same_output;
 use crate::common::wait::{exists, until};
 use crate::files::open_files::prepared;
 use std::fs;
@@ -18,13 +18,18 @@ const TREE: &[&str] = &["--tree"];
 /// After that, the program compares everything with what it had, and prints the differences.
 const FAMILY: &str = include_str!("../../../../tests/programs/family.py");
 
+/// Lets [`FAMILY`] check itself.
+#[track_caller]
+fn family_is_as_it_was(case: &Case, mut running: Running) {
+    fs::write(case.path("restored"), "").expect("written");
+    assert!(running.end().success(), "{}", case.output());
+    assert_eq!(case.output(), "as it was\n");
+}
+
 /// Saves and restores a program's tree twice. After each restore the program checks itself when it finds the file
 /// `lookN`, and makes `lookedN`.
 fn looks_after_two_restores(program: &str) {
-    if !can_run() {
-        return;
-    }
-    let case = Case::new();
+    let Some(case) = Case::begin() else { return };
     let mut running = prepared(&case, program);
     let root = running.pid();
     for turn in [1, 2] {
@@ -50,12 +55,8 @@ fn saved_descendants(case: &Case) -> Vec<i32> {
 
 #[test]
 fn a_tree_with_one_of_everything() {
-    if !can_run() {
-        return;
-    }
-    let case = Case::new();
-    let mut running = case.start("python3", &["-c", FAMILY]);
-    case.await_ready(running.pid());
+    let Some(case) = Case::begin() else { return };
+    let mut running = case.start_ready("python3", &["-c", FAMILY]);
     let (pid, image) = (running.pid().to_string(), case.path("img"));
     let image = image.to_str().expect("UTF-8");
     let (code, why) = case.try_save(&pid, &[]);
@@ -67,20 +68,13 @@ fn a_tree_with_one_of_everything() {
     // The end of their parents has given the processes to another one, which has to wait for them.
     until("the end of its descendants", || !descendants.iter().any(|&pid| exists(pid)));
     assert!(run(&["verify", image]).status.success());
-    let mut restored = case.restore();
-    fs::write(case.path("restored"), "").expect("written");
-    assert!(restored.end().success(), "{}", case.output());
-    assert_eq!(case.output(), "as it was\n");
+    family_is_as_it_was(&case, case.restore());
 }
 
 #[test]
 fn a_tree_that_is_left_running() {
-    if !can_run() {
-        return;
-    }
-    let case = Case::new();
-    let mut running = case.start("python3", &["-c", FAMILY]);
-    case.await_ready(running.pid());
+    let Some(case) = Case::begin() else { return };
+    let running = case.start_ready("python3", &["-c", FAMILY]);
     let (pid, image) = (running.pid().to_string(), case.path("img"));
     for _ in 0..5 {
         let _ = fs::remove_dir_all(&image);
@@ -88,19 +82,13 @@ fn a_tree_that_is_left_running() {
     }
     // The image cannot be restored while its processes live. The attempt changes nothing in them.
     case.restore_ends_with(4, &[]);
-    fs::write(case.path("restored"), "").expect("written");
-    assert!(running.end().success(), "{}", case.output());
-    assert_eq!(case.output(), "as it was\n");
+    family_is_as_it_was(&case, running);
 }
 
 #[test]
 fn a_failure_leaves_none_of_a_tree() {
-    if !can_run() {
-        return;
-    }
-    let case = Case::new();
-    let mut running = case.start("python3", &["-c", FAMILY]);
-    case.await_ready(running.pid());
+    let Some(case) = Case::begin() else { return };
+    let mut running = case.start_ready("python3", &["-c", FAMILY]);
     case.save(running.pid(), TREE);
     running.end();
     // A file that all processes have open is gone. The restore notices this when the root's memory is there already.
@@ -112,18 +100,12 @@ fn a_failure_leaves_none_of_a_tree() {
     assert!(!exists(running.pid()));
     // The image is still as good as before.
     fs::rename(case.path("elsewhere"), case.path("shared")).expect("renamed");
-    let mut restored = case.restore();
-    fs::write(case.path("restored"), "").expect("written");
-    assert!(restored.end().success(), "{}", case.output());
-    assert_eq!(case.output(), "as it was\n");
+    family_is_as_it_was(&case, case.restore());
 }
 
 #[test]
 fn a_script_that_saves_itself_and_waits_for_the_commands_output_is_refused() {
-    if !can_run() {
-        return;
-    }
-    let case = Case::new();
+    let Some(case) = Case::begin() else { return };
     let script = format!("said=$({} dump $$ --tree --to img); echo $?", migckpt().get_program().display());
     let mut running = case.start("sh", &["-c", &script]);
     assert!(running.end().success());
@@ -133,7 +115,7 @@ fn a_script_that_saves_itself_and_waits_for_the_commands_output_is_refused() {
 #[test]
 fn a_pipeline() {
     let script = "cat input input | sort -n -k 4 | awk '{ n[$5]++; s += $3 } END { for (k in n) print k, n[k]; print s }' | sort | tail -n 40";
-    same_output_with(TREE, "sh", &["-c", script], 200_000, 2);
+    same_output("sh", &["-c", script], 200_000, 2);
 }
 
 #[test]
@@ -142,7 +124,7 @@ fn a_shell_with_jobs() {
         work 40000 3 > a & one=$!; work 50000 0 > b & two=$!; work 100 5 > c & three=$!
         wait $one; echo first $?; wait $two; echo second $?; wait $three; echo third $?
         cat a b c; for n in 1 2 3 4 5 6; do expr $n \\* 7; work 4000 0; done";
-    same_output_with(TREE, "bash", &["-c", script], 10, 2);
+    same_output("bash", &["-c", script], 10, 2);
 }
 
 #[test]
@@ -153,5 +135,5 @@ fn make_with_four_jobs() {
     let makefile = "all: $(foreach n,1 2 3 4 5 6 7 8,o$n)\n\t@cat $^ | sort\n\
         o%:\n\t@awk 'BEGIN { x = $*; for (i = 0; i < 2000000; i++) x = (x * 48271) % 2147483647; print $*, x }' > $@\n";
     let script = "rm -f o? && printf '%s' \"$0\" > Makefile && make -s -j4 all";
-    same_output_with(TREE, "sh", &["-c", script, makefile], 10, 2);
+    same_output("sh", &["-c", script, makefile], 10, 2);
 }

@@ -92,10 +92,7 @@ fn stops_that_are_told_and_untold() {
 
 #[test]
 fn a_tree_that_is_left_running_has_its_stops_untold() {
-    if !can_run() {
-        return;
-    }
-    let case = Case::new();
+    let Some(case) = Case::begin() else { return };
     let mut running = prepared(&case, STOPS);
     let root = running.pid().to_string();
     case.save(&root, &["--tree", "--leave-running"]);

@@ -1,9 +1,8 @@
 //! Processes that share what threads share, and threads that do not.
 
-use crate::common::wait::{await_state, until};
-use crate::harness::{Case, can_run};
+use crate::common::wait::{await_state, tracer, until};
+use crate::harness::Case;
 use crate::victims::survives_saved;
-use linux::proc::status::Status;
 use std::fs;
 
 #[test]
@@ -18,13 +17,10 @@ fn threads_with_directories_of_their_own() {
 
 #[test]
 fn a_leader_that_has_ended() {
-    if !can_run() {
-        return;
-    }
-    let case = Case::new();
+    let Some(case) = Case::begin() else { return };
     let mut running = case.start_victim("leaderless");
     let root = running.pid();
-    let is_free = |&tid: &i32| Status::read(tid).is_ok_and(|it| it.decimal("TracerPid") == Some(0));
+    let is_free = |&tid: &i32| tracer(tid) == Some(0);
     for _ in 0..2 {
         case.save(root, &["--tree"]);
         running.end();
