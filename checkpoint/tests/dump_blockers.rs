@@ -180,7 +180,7 @@ fn threads_that_have_unshared() {
 #[test]
 fn threads_that_have_left_a_namespace() {
     if !nix::unistd::geteuid().is_root() {
-        return;
+        return skips::skip_this("needs root (namespaces)");
     }
     // The flags are CLONE_NEWNET, _NEWIPC, _NEWUTS, _NEWCGROUP, _NEWPID, _NEWTIME.
     let all = [
@@ -212,7 +212,7 @@ fn one_of_many_threads() {
     can_be_saved(CROWD);
     goes_along(CROWD);
     if !nix::unistd::geteuid().is_root() {
-        return;
+        return skips::skip_this("needs root (namespaces)");
     }
     let with = |act: &str| CROWD.to_string() + &in_a_thread(act);
     let user = with("assert libc.syscall(117, 99, 99, 0) == 0");
