@@ -1,7 +1,21 @@
-# Jobs that look at who and where they are. The argument names one. Follows `WAIT` of steps.rs.
-import ctypes, fcntl, resource, subprocess
+"""Jobs that look at who and where they are. The argument names one; `wait` lets the test move it."""
+
+import ctypes
+import fcntl
+import os
+import resource
+import socket
+import subprocess
+import sys
+import time
 
 LIBC = ctypes.CDLL(None)
+
+
+def wait(step: str) -> None:
+    open(step, "w").close()
+    while not os.path.exists(step + ".on"):
+        time.sleep(0.01)
 
 
 def read(path: str) -> str:

@@ -1,7 +1,7 @@
 //! Tests that a job finds home's machine on a host, or stays at home: accounts, core files, start times, PIDs, CPUs, the
 //! kernel's name and confinement.
 
-use crate::steps::{WAIT, await_step, expect_at, go_on, pass_at, tour};
+use crate::steps::{await_step, expect_at, go_on, pass_at, tour};
 use std::collections::BTreeSet;
 use std::fs;
 use systest::lab::{Lab, Running, wait_for, wait_until};
@@ -12,10 +12,7 @@ const AS_4321: &str = "setpriv --reuid 4321 --regid 4321 --clear-groups";
 
 fn lab() -> Lab {
     let lab = Lab::still(3, &[]);
-    lab.put(
-        "machine.py",
-        [WAIT, include_str!("../../../programs/identity/same_machine/machine.py")].concat(),
-    );
+    lab.put("machine.py", include_str!("../../../programs/identity/same_machine/machine.py"));
     lab
 }
 
