@@ -116,13 +116,14 @@ fn a_job_that_has_gone_on_from_a_checkpoint_gets_further_ones() {
 fn a_shepherd_does_not_take_a_restored_process_for_its_own() {
     require_labs!();
     let lab = lab(1);
-    // The shepherd stands still between two checkpoints, until its job's PID is in use again.
+    // The shepherd stands still between two checkpoints, until its job's PID is in use again. The copy changes the job's folder,
+    // perhaps before the journal has heard of the job's end.
     let script = r#"cd /srv/w; shepherd='[s]hepherd home'
         mosrun -J a -A 300ms -C a sleep 1000 >out 2>&1 </dev/null & job=$!
         until [ -e a/*/000001.json ]; do sleep 0.05; done
         until pkill -STOP -f "$shepherd"; sleep 0.1; grep -q '^TracerPid:.0' /proc/$job/status; do pkill -CONT -f "$shepherd"; sleep 0.13; done
-        kill -9 $job; wait; cp -a a b; migckpt restore $(dirname b/*/000001.json) >out 2>&1 </dev/null &
-        until [ "$(cat /proc/$job/comm)" = sleep ]; do sleep 0.05; done
+        kill -9 $job; wait; cp -a a b; migckpt restore --changed-files b/* >said 2>&1 </dev/null &
+        until grep -qsx sleep /proc/$job/comm; do kill -0 $! || { cat said >&2; exit 1; }; sleep 0.05; done
         pkill -CONT -f "$shepherd"; while pgrep -f "$shepherd" >/dev/null; do sleep 0.05; done; kill $job"#;
     lab.put("script", script);
     lab.sh("node1", "timeout 120 bash /srv/script").ok();
