@@ -11,7 +11,7 @@ use checkpoint::restore::{FileSource, Rebuild, RebuildOptions};
 use checkpoint::tracee::Tracee;
 use homefs::client::NoHooks;
 use homefs::{HandleKind, HomeView, HostView};
-use homefs_support::{Join, TOKEN, join_by, unavailable, until};
+use homefs_support::{Join, TOKEN, join_by, unavailable};
 use linux::fd::{pidfd_getfd, pidfd_open};
 use migration::resources::{HostResources, processes, terminal};
 use migration::sandbox::Sandbox;
@@ -20,6 +20,7 @@ use migration::syscalls::{self, Supervisor};
 use nix::fcntl::OFlag;
 use nix::pty::{grantpt, posix_openpt, ptsname_r, unlockpt};
 use nix::sys::stat::Mode;
+use patience::until;
 use std::fs::{self, File};
 use std::io::{self, Read, Write};
 use std::os::fd::{AsFd, OwnedFd};
@@ -230,7 +231,7 @@ fn move_in(victim: &Victim) -> (Guest, Tracee) {
 #[track_caller]
 fn event(sandbox: &mut Sandbox) -> SandboxEvent {
     let mut event = None;
-    until("nothing happened", || {
+    until("the guest's next step", || {
         event = sandbox.next_event().expect("it talks");
         event.is_some()
     });
@@ -361,7 +362,7 @@ fn begin() -> (Sandbox, i32, i32) {
     let sandbox = Sandbox::begin(Path::new(env!("CARGO_BIN_EXE_migd")), device).expect("begins");
     let outer = sandbox.process();
     let rests = |init: i32| linux::proc::waits_in(init, &[libc::SYS_poll, libc::SYS_ppoll]);
-    until("no PID 1", || matches!(children(outer)[..], [init] if rests(init)));
+    until("PID 1", || matches!(children(outer)[..], [init] if rests(init)));
     (sandbox, outer, children(outer)[0])
 }
 
@@ -371,7 +372,7 @@ fn await_end(pids: &[i32]) {
         let stat = fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
         stat.rsplit_once(") ").is_some_and(|(_, rest)| !rest.starts_with(['Z', 'X']))
     };
-    until(&format!("some of {pids:?} are left"), || !pids.iter().any(lives));
+    until(&format!("the end of {pids:?}"), || !pids.iter().any(lives));
 }
 
 #[test]

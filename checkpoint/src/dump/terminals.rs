@@ -172,11 +172,7 @@ mod tests {
     }
 
     fn await_bytes(side: &OwnedFd, count: usize) {
-        let begun = std::time::Instant::now();
-        while socket::queued(side.as_fd(), false).expect("told") < count {
-            assert!(begun.elapsed().as_secs() < 60, "{count} bytes do not come");
-            std::thread::yield_now();
-        }
+        patience::until("the bytes", || socket::queued(side.as_fd(), false).expect("told") >= count);
     }
 
     fn read_now(file: &OwnedFd) -> String {

@@ -113,21 +113,17 @@ mod tests {
         let buffer = vec![0u8; 8192].leak();
         let start = buffer.as_ptr() as u64;
         std::thread::spawn(move || std::io::Read::read(&mut &reader, buffer));
-        let is_found = || {
+        patience::until("the read to be found", || {
             let found = ranges(std::process::id() as i32);
             found.iter().any(|&(from, to)| from <= start && to >= start + 8192 && to - from <= 3 * PAGE)
-        };
-        let begun = std::time::Instant::now();
-        while !is_found() {
-            assert!(begun.elapsed().as_secs() < 60, "the read is not found");
-        }
+        });
     }
 
     /// The thread copies zeros all the time, and so never waits for anything.
     #[test]
     fn a_read_on_a_cpu_is_found() {
         if !linux::bpf::prepare() {
-            return;
+            return skips::skip_this("needs BPF");
         }
         let mut zeros = std::fs::File::open("/dev/zero").expect("opens");
         let buffer = vec![0u8; 32 << 20].leak();
@@ -143,11 +139,9 @@ mod tests {
                 let found = ranges(std::process::id() as i32);
                 found.iter().any(|&(from, to)| from <= start && to >= start + length)
             };
-            let begun = std::time::Instant::now();
-            while !is_found() && begun.elapsed().as_secs() < 60 {}
-            let found = (0..20).filter(|_| is_found()).count();
+            let is_found_steadily = patience::comes_true(|| (0..10).all(|_| is_found()));
             stop.store(true, std::sync::atomic::Ordering::SeqCst);
-            assert!(found >= 10, "{found} of 20 times");
+            assert!(is_found_steadily);
         });
     }
 }

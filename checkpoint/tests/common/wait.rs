@@ -1,29 +1,7 @@
-//! Waits for conditions. The limit only ends a test that has failed, so it is long enough for the busiest machine.
+//! Waits for the states of tasks.
 
+pub use patience::*;
 use std::fs;
-use std::time::{Duration, Instant};
-
-/// Longest wait for anything.
-pub const LIMIT: Duration = Duration::from_secs(240);
-
-/// Whether a condition comes true within the [`LIMIT`].
-#[must_use]
-pub fn comes_true(mut holds: impl FnMut() -> bool) -> bool {
-    let deadline = Instant::now() + LIMIT;
-    while !holds() {
-        if Instant::now() > deadline {
-            return false;
-        }
-        std::thread::sleep(Duration::from_millis(3));
-    }
-    true
-}
-
-/// Waits for a condition, which `what` names.
-#[track_caller]
-pub fn until(what: &str, holds: impl FnMut() -> bool) {
-    assert!(comes_true(holds), "waited in vain for {what}");
-}
 
 /// The letter of a task's state (proc_pid_stat(5)). `None`: the task is gone.
 pub fn state(tid: i32) -> Option<char> {

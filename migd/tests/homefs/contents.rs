@@ -1,8 +1,9 @@
 //! Contents that a host keeps or reads ahead: each change is seen, also one that makes no event.
 
-use crate::support::{Join, Mounted, asked_by, in_public_folder, mounted, shows_changes, text, until};
+use crate::support::{Join, Mounted, asked_by, in_public_folder, mounted, shows_changes, text};
 use linux::as_user::UserIds;
 use nix::mount::{MsFlags, mount};
+use patience::until;
 use std::fs::{self, File, Permissions};
 use std::os::fd::AsRawFd;
 use std::os::unix::fs::{FileExt, PermissionsExt};
@@ -78,7 +79,7 @@ fn removed_files_that_nobody_asked_for_are_given_back(m: &Mounted) {
     };
     assert!(held() >= FILES, "the neighbours have come");
     files.iter().for_each(|file| fs::remove_file(file).expect("removed"));
-    until("those that the kernel never had are closed", || held() <= FILES / 2);
+    until("the closes of files that the kernel never had", || held() <= FILES / 2);
 }
 
 /// The host reads its own copy without asking, until either file changes.

@@ -9,13 +9,14 @@ use std::sync::Arc;
 use std::sync::mpsc::{Receiver, Sender, channel};
 use std::time::Duration;
 
-use crate::support::{Join, TOKEN, mount_on, mounted, own_mounts, unavailable, until};
+use crate::support::{Join, TOKEN, mount_on, mounted, own_mounts, unavailable};
 use homefs::client::NoHooks;
 use homefs::proto::fuse::{InHeader, Request, op};
 use homefs::proto::{self, Entry, Fact, Hints, Opened, Outcome, Reply, Stat, ToHome, ToHost, Walk, Written};
 use homefs::{HandleKind, HomeView, HostView, Wire};
 use nix::fcntl::OFlag;
 use nix::sys::stat::Mode;
+use patience::until;
 use proptest::prelude::*;
 use zerocopy::IntoBytes;
 
@@ -271,5 +272,7 @@ fn a_killed_server_ends_whatever_it_asks() {
     std::thread::sleep(Duration::from_millis(200));
     assert_eq!(server.try_wait().expect("its state"), None, "it had an answer");
     server.kill().expect("killed");
-    until("it waits for its own answer for ever", || server.try_wait().expect("its state").is_some());
+    until("the server to stop waiting for its own answer", || {
+        server.try_wait().expect("its state").is_some()
+    });
 }

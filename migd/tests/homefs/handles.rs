@@ -9,9 +9,10 @@ use std::os::unix::fs::{FileExt, MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
-use crate::support::{Join, Mounted, TOKEN, mounted, native, second, text, until};
+use crate::support::{Join, Mounted, TOKEN, mounted, native, second, text};
 use homefs::{HandleKind, handle_of, inode_path};
 use nix::fcntl::{FcntlArg, OFlag, fcntl};
+use patience::until;
 
 const REGULAR: HandleKind = HandleKind::Regular { shared_position: false };
 const SHARED: HandleKind = HandleKind::Regular { shared_position: true };
@@ -270,7 +271,9 @@ fn the_table_of_handles_ends_with_the_opens() {
         assert_eq!(io::read_to_string(&home_coming).expect("read"), "0123456789");
         drop(hold);
         // The kernel sends the close in the background.
-        until("the handle is left", || m.home.handle_file(handle).is_none() && m.home.counts().1 == before);
+        until("the handle to be closed", || {
+            m.home.handle_file(handle).is_none() && m.home.counts().1 == before
+        });
     });
 }
 
@@ -345,7 +348,7 @@ fn a_user_has_his_rights_and_no_more() {
             .spawn()
             .expect("setpriv");
         let name = format!("/proc/{}/comm", deputy.id());
-        until("the deputy has its ids", || fs::read(&name).expect("it runs") == b"sleep\n");
+        until("the deputy to have its IDs", || fs::read(&name).expect("it runs") == b"sleep\n");
         m.home.set_deputy(deputy.id() as i32).expect("deputy");
         fs::set_permissions(&secret, PermissionsExt::from_mode(0o600)).expect("chmod");
         let refused = File::open(m.path(&secret)).expect_err("root away is the job's user at home");

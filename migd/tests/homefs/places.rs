@@ -7,12 +7,13 @@ use std::os::fd::AsFd;
 use std::path::{Path, PathBuf};
 use std::process::{Child, ChildStdout, Command, Stdio};
 
-use crate::support::{Join, Mounted, mounted, text, until};
+use crate::support::{Join, Mounted, mounted, text};
 use homefs::HandleKind;
 use linux::dirents;
 use nix::fcntl::{OFlag, openat};
 use nix::sys::stat::Mode;
 use nix::unistd::{Whence, lseek};
+use patience::until;
 
 /// A program that opens the directory named by its first argument, and tells what every kind of call says of it and of
 /// what is around it.

@@ -5,7 +5,8 @@ use std::os::fd::AsRawFd;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 
-use crate::support::{Join, Mounted, dice, mounted, text, until};
+use crate::support::{Join, Mounted, dice, mounted, text};
+use patience::until;
 
 /// Runs a test with the paths of such a folder at home, and for a guest.
 fn on_ramfs(test: impl FnOnce(&Mounted, &Path, &Path) + Send + 'static) {
@@ -136,6 +137,6 @@ fn home_forgets_the_files_that_came_in_vain_and_those_that_were_used_twice() {
         m.arrive();
         (100..200).for_each(|n| assert_eq!([look(n), look(n)], [Some(0); 2]));
         (100..400).for_each(|n| fs::remove_file(guest.join(format!("a/{n}"))).expect("removed"));
-        until("no node is left", || look(0).is_none() && m.home.counts().0 <= before + 1);
+        until("all nodes to be forgotten", || look(0).is_none() && m.home.counts().0 <= before + 1);
     });
 }

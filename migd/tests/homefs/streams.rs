@@ -9,13 +9,14 @@ use std::process::{Command, Stdio};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use crate::support::{Join, Mounted, mounted, until};
+use crate::support::{Join, Mounted, mounted};
 use homefs::{HandleKind, handle_of};
 use nix::fcntl::{FcntlArg, OFlag, fcntl};
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use nix::sys::epoll::{Epoll, EpollCreateFlags, EpollEvent, EpollFlags, EpollTimeout};
 use nix::sys::stat::Mode;
 use nix::unistd::pipe2;
+use patience::until;
 
 const SOON: Duration = Duration::from_millis(150);
 /// Limit of the wait for an event that has to come, ms.
@@ -191,7 +192,7 @@ fn nonblocking_reads_do_not_wait() {
         drop(w);
         // A program that another test starts has a copy of the descriptor until its exec.
         let mut end = Err(ErrorKind::WouldBlock);
-        until("the pipe ends", || {
+        until("the end of the pipe", || {
             end = file.read(&mut buffer).map_err(|error| error.kind());
             end != Err(ErrorKind::WouldBlock)
         });
@@ -245,7 +246,7 @@ fn a_signal_is_heard_before_the_request_is_on_its_way() {
             os.read(0,7)\n";
         let mut command = Command::new("python3");
         let mut child = command.args(["-c", script]).stdin(Stdio::from(file)).spawn().expect("python3");
-        until("it reads on", || child.try_wait().expect("waits").is_some());
+        until("the reader to end", || child.try_wait().expect("waits").is_some());
         assert_eq!(child.wait().expect("has ended").code(), Some(7));
     });
 }

@@ -16,7 +16,7 @@ use std::process::{Command, Output, Stdio};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::mpsc::{Sender, channel};
 use std::sync::{Arc, OnceLock, Weak};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use homefs::proto;
 use homefs::proto::fuse::{Request, TransferIn, op};
@@ -64,14 +64,6 @@ pub fn asked_by(work: impl FnOnce()) -> u64 {
     let before = ASKED.load(Ordering::SeqCst);
     work();
     ASKED.load(Ordering::SeqCst) - before
-}
-
-pub fn until(what: &str, mut is_so: impl FnMut() -> bool) {
-    let begun = Instant::now();
-    while !is_so() {
-        assert!(begun.elapsed() < Duration::from_secs(60), "{what}");
-        std::thread::sleep(Duration::from_millis(20));
-    }
 }
 
 impl Wire for ToHome {

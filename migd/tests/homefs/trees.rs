@@ -1,8 +1,9 @@
 //! Programs that walk trees get what they would get at home.
 
 use crate::support::{
-    Join, Mounted, asked_by, dice, in_public_folder, mounted_with, native, shows_changes, text, until,
+    Join, Mounted, asked_by, dice, in_public_folder, mounted_with, native, shows_changes, text,
 };
+use patience::until;
 use std::fs::{self, Permissions};
 use std::os::unix::fs::{MetadataExt, PermissionsExt, symlink};
 use std::path::{Path, PathBuf};

@@ -148,10 +148,7 @@ mod tests {
         }
         for n in 0..200 {
             // A child that another test is just starting has the last writer's descriptor until its execve(2).
-            let begun = std::time::Instant::now();
-            while !nobody_writes(file.as_fd()) {
-                assert!(begun.elapsed().as_secs() < 60, "somebody still writes");
-            }
+            patience::until("the last writer to be gone", || nobody_writes(file.as_fd()));
             let before = look();
             let writer = File::options().read(true).write(true).open(&path).expect("opened");
             assert!(!nobody_writes(file.as_fd()), "somebody may write");

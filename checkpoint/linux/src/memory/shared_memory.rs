@@ -170,8 +170,8 @@ mod tests {
         if !nix::unistd::geteuid().is_root() {
             return skips::skip_this("needs root");
         }
+        nix::sched::unshare(nix::sched::CloneFlags::CLONE_NEWIPC).expect("IDs of this thread's own");
         let id = 1_234_567;
-        let _ = remove_segment(id);
         make_segment(id, 0, 10_000, 0o600, PAGE_SHIFT).expect("made");
         {
             let attached = Attached::to(id, 10_000).expect("attached");

@@ -115,10 +115,12 @@ mod tests {
             let opened = File::options().read(true).write(writes).open(file.path()).expect("opened");
             let mut sleeper =
                 std::process::Command::new("sleep").arg("60").stdin(opened).spawn().expect("sleep runs");
-            let (outside, inside) = (rivals(&[us]), rivals(&[us, sleeper.id() as i32]));
+            let found = || (rivals(&[us]), rivals(&[us, sleeper.id() as i32]));
+            // A child that another test is just starting has the file until its execve(2).
+            let is_right = patience::comes_true(|| found() == ([writes, true], [false, false]));
             let _ = sleeper.kill();
             let _ = sleeper.wait();
-            assert_eq!((outside, inside), ([writes, true], [false, false]));
+            assert!(is_right, "writes: {writes}");
         }
     }
 }

@@ -420,6 +420,8 @@ mod tests {
         let (reading, _writing) = std::io::pipe().expect("a pipe");
         let ino = nix::sys::stat::fstat(&reading).expect("stat").st_ino;
         assert!(Family::of(vec![1]).is_pipe_outside(ino));
-        assert!(!Family::of(vec![std::process::id() as i32]).is_pipe_outside(ino));
+        // A child that another test is just starting has the pipe until its execve(2).
+        let us = std::process::id() as i32;
+        patience::until("the pipe to be ours alone", || !Family::of(vec![us]).is_pipe_outside(ino));
     }
 }

@@ -36,11 +36,8 @@ impl Sleeper {
     /// Starts the program, and waits until it has made all its mappings.
     fn asleep() -> Sleeper {
         let sleeper = Sleeper(Command::new("sleep").arg("1000").spawn().expect("starts"));
-        let begun = Instant::now();
-        while !proc::waits_in(sleeper.pid(), &[libc::SYS_nanosleep, libc::SYS_clock_nanosleep]) {
-            assert!(begun.elapsed().as_secs() < 60, "the program does not sleep");
-            std::thread::sleep(Duration::from_millis(1));
-        }
+        let sleeps = || proc::waits_in(sleeper.pid(), &[libc::SYS_nanosleep, libc::SYS_clock_nanosleep]);
+        patience::until("the program to sleep", sleeps);
         sleeper
     }
 

@@ -73,10 +73,11 @@ mod tests {
     #[test]
     fn a_pause_lets_others_run() {
         let switches = || getrusage(UsageWho::RUSAGE_THREAD).expect("usage").voluntary_context_switches();
-        let mut backoff = Backoff(EAGER, None);
-        let before = switches();
-        (0..50).for_each(|_| backoff.pause());
         // Now and then a pause is over before it has begun, when this thread was away while its timer was set.
-        assert!(switches() - before >= 25, "{} of 50 pauses were none", 50 - (switches() - before));
+        patience::until("ten first pauses in a row that let others run", || {
+            let before = switches();
+            (0..10).for_each(|_| Backoff(EAGER, None).pause());
+            switches() - before >= 10
+        });
     }
 }

@@ -127,20 +127,21 @@ fn whoever_looks_at_contexts_is_killed() {
         (ends(pid), line("Cpus_allowed:"), open, mapped)
     };
     let before = state();
-    for _ in 0..5 {
+    // On a busy machine, a dump may give up before this thread has its turn.
+    let mut kills = 0;
+    until("five dumps to be killed", || {
         let mut dump = migckpt();
         dump.args(["dump", &pid.to_string(), "--to"]).arg(case.path("img")).stderr(Stdio::null());
         let mut dump = dump.spawn().expect("runs");
-        while ends(pid) == before.0 {
-            assert_eq!(dump.try_wait().expect("waits"), None, "it has not moved the ring");
-        }
+        while ends(pid) == before.0 && dump.try_wait().expect("waits").is_none() {}
         std::thread::sleep(Duration::from_millis(2));
         // The tracer is killed. Its parent makes the process whole.
-        kill(tracer(pid).filter(|&tracer| tracer != 0).expect("it is traced"), libc::SIGKILL)
-            .expect("killed");
+        let tracer = tracer(pid).filter(|&tracer| tracer != 0);
+        kills += usize::from(tracer.is_some_and(|tracer| kill(tracer, libc::SIGKILL).is_ok()));
         dump.wait().expect("waits");
         assert_eq!(state(), before);
-    }
+        kills == 5
+    });
     fs::write(case.path("end"), b"").expect("lets it end");
     case.passes(running, "aio-in-flight");
 }

@@ -86,7 +86,7 @@ mod tests {
         let dial = |address| dial(address, ours.client_config().expect("config"));
         dial(member(&ours)).expect("a member");
         assert!(matches!(dial(member(&theirs)), Err(Unreached::Stranger(_))));
-        let nobody = TcpListener::bind("127.0.0.1:0").and_then(|l| l.local_addr()).expect("a port");
+        let nobody = "127.0.0.1:0".parse().expect("an address at which nobody can listen");
         assert!(matches!(dial(nobody), Err(Unreached::Silent(_))));
     }
 }
