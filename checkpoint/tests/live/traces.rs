@@ -95,6 +95,8 @@ fn a_waiting_process_is_as_it_was() {
         assert_none(sleep.pid());
         assert_eq!(visible(sleep.pid()), before);
     }
+    // Until the thread is back in its call, a signal ends that with the time that was left at the last stop.
+    await_state(sleep.pid(), 'S');
     // A sleep that had begun anew would have counted less than this.
     let least = asleep.elapsed().saturating_sub(TIMER_SLACK);
     kill(sleep.pid(), libc::SIGUSR1).expect("wakes it");
