@@ -203,7 +203,13 @@ fn a_home_that_cannot_reach_the_bucket_stops_its_job_and_ends_it_when_another_ha
     let job = site.start_anywhere("s3://jobs");
     site.lab.verb("partition", &["node1"]).ok();
     let successor = site.await_successor();
-    assert!(site.lab.sh("node1", "ps -o stat= -C perl").ok().starts_with(['T', 't']));
+    // A stopped process is shown as running while it answers a checkpoint's questions, so its output tells more.
+    let written = || site.lab.sh("node1", "grep pos /proc/$(pgrep -ox perl)/fdinfo/1").ok();
+    let before = written();
+    site.lab.until("node1", "ps -o stat= -C perl | grep T");
+    let lines = site.count().lines().count();
+    wait_until("the successor to count on", || site.count().lines().count() >= lines + 10);
+    assert_eq!(written(), before);
     site.lab.verb("heal", &[]).ok();
     let ran = job.end();
     assert!(ran.status == 137 && ran.stderr.contains(&format!("has gone on at {successor}")), "{ran:?}");
