@@ -23,6 +23,7 @@ fn read(m: &Mounted, file: &Path, expected: &[u8]) -> u64 {
     let at_home =
         format!("/proc/self/fd/{}/{}", folder.as_raw_fd(), file.file_name().expect("a name").display());
     let _writer = fs::File::options().append(true).open(at_home).expect("opened");
+    m.arrive();
     let sent = |_| {
         let before = BYTES_TO_HOST.load(Ordering::Relaxed);
         assert!(fs::read(m.path(file)).expect("read") == expected, "{} has other contents", file.display());

@@ -340,6 +340,7 @@ fn a_user_has_his_rights_and_no_more() {
         std::os::unix::fs::chown(&suid, Some(65534), Some(65534)).expect("chown");
         fs::set_permissions(&suid, PermissionsExt::from_mode(0o6777)).expect("chmod");
         let p = m.path(&suid);
+        m.arrive();
         assert_eq!(run(&format!("echo y > {0}; stat -c %a {0}", p.display())), "777\n");
         assert_eq!(fs::metadata(&suid).expect("stat").mode() & 0o7777, 0o777);
         // Once the deputy is known and is not root, root on the host has only the deputy's rights.
@@ -351,6 +352,7 @@ fn a_user_has_his_rights_and_no_more() {
         until("the deputy to have its IDs", || fs::read(&name).expect("it runs") == b"sleep\n");
         m.home.set_deputy(deputy.id() as i32).expect("deputy");
         fs::set_permissions(&secret, PermissionsExt::from_mode(0o600)).expect("chmod");
+        m.arrive();
         let refused = File::open(m.path(&secret)).expect_err("root away is the job's user at home");
         assert_eq!(refused.kind(), io::ErrorKind::PermissionDenied);
         assert!(File::open(m.path(&grouped)).is_err(), "the deputy has not that group");
@@ -392,6 +394,7 @@ fn a_request_keeps_its_descriptor_while_others_are_closed() {
         let work = |name: &str| {
             let (path, link) = (m.path(dir.join(name)), m.path(dir.join(format!("{name}-link"))));
             fs::write(dir.join(name), name).expect("written");
+            m.arrive();
             // A chmod(2) of the wrong file could harm the machine.
             for _ in 0..300 {
                 fs::hard_link(&path, &link).expect("link");

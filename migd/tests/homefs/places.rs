@@ -35,6 +35,7 @@ fn look(root: Option<&Path>, directory: &Path, levels: usize) -> String {
 #[track_caller]
 fn is_as_at_home(m: &Mounted, directory: &Path, levels: usize) {
     let handle = m.home.add_handle(m.directory(directory), HandleKind::Directory).expect("handed over");
+    m.arrive();
     let away = look(Some(&m.at), &m.home.handle_path(handle), levels);
     assert_eq!(away, look(None, directory, levels), "{}", directory.display());
 }

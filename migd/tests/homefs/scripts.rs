@@ -59,6 +59,7 @@ fn opens_are_refused_as_at_home(m: &Mounted) {
     let guarded =
         "mkdir guarded; mount -t tmpfs -o size=4g log guarded; touch guarded/log; chattr +a guarded/log";
     text(m.with_mounts_of_home(&m.scratch, guarded));
+    m.arrive();
     let script = "for n in $(seq 50); do echo a >>log; ! true >log && ! true <>log || exit; done; wc -l <log";
     assert_eq!(text(native(&m.path(m.scratch.join("guarded")), script)), "50\n");
 }

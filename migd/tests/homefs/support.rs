@@ -142,8 +142,8 @@ impl Mounted {
         self.at.join(path.strip_prefix("/").unwrap_or(path))
     }
 
-    /// Waits until home has made every write that was answered before. A process at home hears of them by home's word only,
-    /// which comes behind them.
+    /// Waits until home has made every write that was answered before, and the host knows of every change at home. A job's
+    /// processes on the two nodes hear of each other by messages only, which come behind these.
     pub fn arrive(&self) {
         nix::sys::statvfs::statvfs(&self.at).expect("home answers");
     }
@@ -163,6 +163,7 @@ impl Mounted {
 
     /// Runs a program with the mount as its root.
     pub fn chroot(&self, directory: &Path, script: &str) -> Output {
+        self.arrive();
         run(Command::new("chroot").arg(&self.at).arg("/bin/bash"), directory, script)
     }
 }
