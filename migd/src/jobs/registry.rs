@@ -22,7 +22,7 @@ const RUNNING: &str = "running";
 const MARK: &str = "last-job.json";
 /// The file in the state directory with a number that no job has exceeded.
 const NUMBERS: &str = "job-numbers.json";
-/// So many numbers are set aside at once. A loss of power skips the rest of them.
+/// So many numbers are set aside at once, before the last half of those before is used. A loss of power skips the rest of them.
 const NUMBERS_AT_ONCE: u64 = 100;
 /// The files in the runtime directory in which release 0.1 has all jobs, and all accounts.
 const ALL_JOBS: &str = "jobs.json";
@@ -162,7 +162,7 @@ fn save(daemon: &Daemon, with_figures: bool) {
     accounts
         .into_iter()
         .for_each(|(number, account)| records.entry(number).or_default().account = Some(account));
-    if next > written.set_aside {
+    if next + NUMBERS_AT_ONCE / 2 > written.set_aside {
         written.set_aside = next + NUMBERS_AT_ONCE;
         set_aside(daemon, written.set_aside);
     }

@@ -35,8 +35,10 @@ fn a_name_means_ones_own_job_from_any_node() {
 #[test]
 fn jobs_of_a_crashed_home_are_lost_and_keep_their_numbers() {
     let lab = still_lab!(1);
+    // Numbers are on the disk before they are given, and the job a moment after its start.
+    assert_eq!(lab.until("node1", "cat /run/mos/state/job-numbers.json").trim(), "100");
     lab.sh("node1", "mosrun -J before sleep 600 >/dev/null 2>&1 </dev/null &").ok();
-    lab.await_job("node1", "before");
+    lab.until("node1", "grep before /run/mos/state/running/1.json");
     assert!(lab.sh("node1", "mosctl drain here 2>&1").ok().contains("before"));
     lab.verb("kill", &["node1"]).ok();
     lab.verb("restart", &["node1"]).ok();
