@@ -1,9 +1,10 @@
 //! Tests that what a guest has made away does not keep it from coming home. It would wait for ever in a call that needs
 //! home.
 
-use crate::steps::{await_step, expect_at, go_on, start, tour, toured};
+use crate::steps::{await_step, children, expect_at, go_on, start, tour, toured};
 use nix::fcntl::{Flock, FlockArg};
 use systest::lab::wait_until;
+use systest::skip;
 
 /// Each socket is made twice. One tells at once what the other has to tell after the moves.
 const ERRORS: &str = include_str!("../../../programs/processes/ways_home/errors.py");
@@ -102,6 +103,42 @@ const REPORTS: &str = include_str!("../../../programs/processes/ways_home/report
 fn a_parent_hears_of_each_stop_and_end_of_its_children_once_wherever_it_goes() {
     let lab = still_lab!(3);
     assert_eq!(toured(&lab, REPORTS, &["node2", "node3", "node1", "node2"]), "");
+}
+
+const TAKES_A_STOP: &str = r#"
+import signal
+child = os.fork() or signal.pause()
+print(child, file=open("pids", "w"), flush=True)
+wait("0"); wait("stop")
+os.kill(child, signal.SIGSTOP); os.waitid(os.P_PID, child, os.WSTOPPED)
+wait("home")
+print(os.waitid(os.P_PID, child, os.WSTOPPED | os.WNOHANG)); os.kill(child, signal.SIGKILL)
+"#;
+
+/// A frozen control group keeps the CPU from the child's deputy, until the move home holds that.
+#[test]
+fn a_stop_that_a_deputy_has_yet_to_take_is_not_reported_again() {
+    let lab = still_lab!(2);
+    let group = format!("$(findmnt -nfo TARGET -t cgroup2 | grep . || echo /nowhere)/{}-late", lab.name());
+    let running = start(&lab, TAKES_A_STOP);
+    tour(&lab, &["node2"]);
+    let child = children(&lab, 1)[0];
+    let freeze =
+        format!("mkdir {group} && echo {child} >{group}/cgroup.procs && echo 1 >{group}/cgroup.freeze");
+    if lab.sh("node1", &freeze).status != 0 {
+        return skip("needs control groups v2");
+    }
+    go_on(&lab, "stop");
+    lab.until("node1", &format!("grep 'ShdPnd.*40000' /proc/{child}/status"));
+    await_step(&lab, "home");
+    let moving = lab.start("node1", "migrate --stop job:away home");
+    lab.until("node1", &format!("ps -o state= -p {child} | grep t && echo 0 >{group}/cgroup.freeze"));
+    moving.end().ok();
+    lab.until("node1", &format!("ps -o state= -p {child} | grep T"));
+    go_on(&lab, "home");
+    let ended = running.end();
+    lab.until("node1", &format!("rmdir {group}"));
+    assert_eq!(ended.ok(), "None\n");
 }
 
 /// With `SO_PASSCRED`, a socket takes a name when it first sends. One pair is named at home, and one away.

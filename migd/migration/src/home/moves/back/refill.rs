@@ -336,8 +336,10 @@ fn refill(
     let locks = home.resources.files.place_files(&home.job, tracee, image, carried, &mut |file| {
         files.makers.make(file, image.pid, files.sockets)
     })?;
-    // Only a guest that stopped a moment ago has a deputy that is not stopped yet.
-    let stop = image.signals.stopped_by.is_some() && !*stopped;
+    // The deputy of a guest that stopped a moment ago has not been sent its stop yet, or has had no CPU to take it.
+    let is_continued = queued.iter().any(|info| deputy::signal_number(info) == libc::SIGCONT);
+    let is_late = !*stopped || tracee.group_stop().is_none() && !is_continued;
+    let stop = image.signals.stopped_by.is_some() && is_late;
     let options = RebuildOptions {
         stop,
         // Nothing of these is kept by the deputy of a process that was forked away.
