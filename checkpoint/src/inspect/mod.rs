@@ -147,7 +147,7 @@ fn inspect_with(pid: i32, rules: Rules, whole: bool) -> Result<Inventory, Invent
     let of_sockets = sockets::blockers(&[(pid, &found.files)], &family, rules);
     found.blockers.extend(of_sockets.into_iter().map(|(_, blocker)| blocker));
     if rules == Rules::Standalone {
-        let of_terminals = terminals::blockers(&[(pid, &found.files)], &[pid]);
+        let of_terminals = terminals::blockers(&[(pid, &found.files)], &family);
         let of_terminals = of_terminals.into_iter().chain(terminals::strangers(&[(pid, &found.files)]));
         found.blockers.extend(of_terminals.map(|(_, blocker)| blocker));
     }

@@ -2,7 +2,7 @@
 
 use crate::image::{FileKind, FilesImage, OpenFile};
 use crate::inspect::Blocker;
-use crate::inspect::family::{descriptors_of, strangers_to};
+use crate::inspect::family::{Family, descriptors_of, strangers_to};
 use linux::proc::fdinfo::FdInfo;
 use linux::proc::status::Stat;
 use linux::{file_identity, proc};
@@ -146,7 +146,7 @@ pub fn strangers(tables: &[(i32, &FilesImage)]) -> Vec<(i32, Blocker)> {
 }
 
 /// Names processes outside the family that have a side of one of the tree's pseudo-terminals. These keep it here.
-pub fn blockers(tables: &[(i32, &FilesImage)], family: &[i32]) -> Vec<(i32, Blocker)> {
+pub fn blockers(tables: &[(i32, &FilesImage)], family: &Family) -> Vec<(i32, Blocker)> {
     let masters = masters(tables);
     if masters.is_empty() {
         // In the usual case, no other process' descriptor table needs a look.
@@ -156,7 +156,7 @@ pub fn blockers(tables: &[(i32, &FilesImage)], family: &[i32]) -> Vec<(i32, Bloc
     let mut found = Vec::new();
     for pid in strangers_to(family) {
         for index in of_stranger(pid, ours) {
-            if let Some(&(owner, fd)) = masters.get(&index) {
+            if let Some(&(owner, fd)) = masters.get(&index).filter(|_| !family.is_newcomer(pid)) {
                 let comm = proc::read(pid, "comm").unwrap_or_default();
                 let comm = String::from_utf8_lossy(&comm).trim().to_string();
                 let what =
@@ -210,4 +210,36 @@ fn of_stranger(pid: i32, ours: Option<u64>) -> BTreeSet<u32> {
         }
     }
     found
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::fs::File;
+    use std::os::unix::fs::OpenOptionsExt;
+    use std::os::unix::process::CommandExt;
+
+    #[test]
+    fn a_child_that_was_born_after_the_count_is_no_stranger_to_a_tree() {
+        let open = File::options().read(true).write(true).custom_flags(libc::O_NOCTTY).open("/dev/ptmx");
+        let mut command = std::process::Command::new("sh");
+        command
+            .args(["-c", "exec 3<&0; sleep 1000 & wait"])
+            .stdin(open.expect("a terminal"))
+            .process_group(0);
+        let mut shell = command.spawn().expect("starts");
+        drop(command);
+        let pid = shell.id() as i32;
+        let is_refused = |family: Family| {
+            let files = crate::inspect::files::read(pid, &family).ok()?;
+            Some(!blockers(&[(pid, &files)], &family).is_empty())
+        };
+        // A child that another test is just starting has the terminal until its execve(2).
+        let is_right = patience::comes_true(|| {
+            [Family::of(vec![pid]), Family::of_tree(vec![pid])].map(is_refused) == [Some(true), Some(false)]
+        });
+        linux::wait::kill(-pid, libc::SIGKILL).expect("killed");
+        shell.wait().expect("ends");
+        assert!(is_right);
+    }
 }
