@@ -131,8 +131,10 @@ fn a_stop_that_a_deputy_has_yet_to_take_is_not_reported_again() {
     go_on(&lab, "stop");
     lab.until("node1", &format!("grep 'ShdPnd.*40000' /proc/{child}/status"));
     await_step(&lab, "home");
-    let moving = lab.start("node1", "migrate --stop job:away home");
-    lab.until("node1", &format!("ps -o state= -p {child} | grep t && echo 0 >{group}/cgroup.freeze"));
+    let switches = || lab.sh("node1", &format!("grep ^voluntary /proc/{child}/status")).ok();
+    let (before, moving) = (switches(), lab.start("node1", "migrate --stop job:away home"));
+    wait_until("the move to hold the deputy", || switches() != before);
+    lab.sh("node1", &format!("echo 0 >{group}/cgroup.freeze")).ok();
     moving.end().ok();
     lab.until("node1", &format!("ps -o state= -p {child} | grep T"));
     go_on(&lab, "home");
