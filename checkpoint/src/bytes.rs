@@ -12,7 +12,12 @@ pub fn u32_within(bytes: &[u8], at: usize) -> Option<u32> {
     bytes.get(at..)?.first_chunk().copied().map(u32::from_le_bytes)
 }
 
+/// The whole words of 64 bits.
+pub fn words(bytes: &[u8]) -> impl Iterator<Item = u64> {
+    bytes.as_chunks().0.iter().copied().map(u64::from_le_bytes)
+}
+
 /// A value of an auxiliary vector (getauxval(3)).
 pub fn auxiliary(auxv: &[u8], wanted: u64) -> Option<u64> {
-    auxv.chunks_exact(16).find(|pair| u64_at(pair, 0) == wanted).map(|pair| u64_at(pair, 8))
+    auxv.as_chunks::<16>().0.iter().find(|&pair| u64_at(pair, 0) == wanted).map(|pair| u64_at(pair, 8))
 }

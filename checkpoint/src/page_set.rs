@@ -142,7 +142,7 @@ impl TryFrom<Vec<(u64, Vec<u64>)>> for PageSet {
     type Error = &'static str;
 
     fn try_from(chunks: Vec<(u64, Vec<u64>)>) -> Result<PageSet, &'static str> {
-        let rises = chunks.windows(2).all(|pair| pair[0].0 < pair[1].0);
+        let rises = chunks.array_windows().all(|[one, next]| one.0 < next.0);
         if !rises || chunks.last().is_some_and(|(chunk, _)| *chunk >= CHUNKS) {
             return Err("pages that are out of order or of no address");
         }

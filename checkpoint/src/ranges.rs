@@ -163,7 +163,7 @@ mod tests {
                     set.retain(|at| !(start..end).contains(at));
                 }
                 let all: Vec<(u64, u64)> = ranges.clone().into_iter().collect();
-                prop_assert!(all.windows(2).all(|pair| pair[0].1 < pair[1].0));
+                prop_assert!(all.array_windows().all(|[one, next]| one.1 < next.0));
                 let inside: Vec<u64> = all.into_iter().flat_map(|(a, b)| a..b).collect();
                 prop_assert_eq!(inside, set.iter().copied().collect::<Vec<u64>>());
             }

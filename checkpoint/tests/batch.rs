@@ -95,9 +95,9 @@ fn long_batches_go_in_rounds() {
     let all = !(1u64 << (libc::SIGKILL - 1) | 1 << (libc::SIGSTOP - 1));
     assert!(replies.iter().all(|reply| reply.answer(0) == all.to_le_bytes()));
     let too_long = Call::may("too long", libc::SYS_getpid, [0; 6]).input(0, &vec![0; 1 << 20]);
-    assert!(matches!(tracee.batch(0, &[too_long]), Err(TraceeError::Unfit { .. })));
+    std::assert_matches!(tracee.batch(0, &[too_long]), Err(TraceeError::Unfit { .. }));
     let nul = Call::may("a NUL", libc::SYS_getpid, [0; 6]).string(0, b"a\0b");
-    assert!(matches!(tracee.batch(0, &[ask(libc::SYS_getpid), nul]), Err(TraceeError::Unfit { .. })));
+    std::assert_matches!(tracee.batch(0, &[ask(libc::SYS_getpid), nul]), Err(TraceeError::Unfit { .. }));
     assert_eq!(tracee.batch(0, &[]).expect("nothing"), []);
     tracee.thaw().expect("thaws");
 }

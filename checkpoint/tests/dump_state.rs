@@ -213,7 +213,7 @@ fn reads_memory() {
     assert!(!pages.contains_key(&(data + 9 * 4096)));
     let vma = |at: u64| image.mm.vmas.iter().find(|vma| vma.start <= at && at < vma.end).expect("a mapping");
     assert!(matches!(vma(big).backing, Backing::SharedAnon { .. }) && vma(big).shared);
-    assert!(matches!(&vma(data).backing, Backing::File(file) if file.path.ends_with(b"/data")));
+    std::assert_matches!(&vma(data).backing, Backing::File(file) if file.path.ends_with(b"/data"));
     assert_eq!(vma(hidden).prot, 0);
 }
 

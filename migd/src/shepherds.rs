@@ -28,7 +28,7 @@ use tokio::sync::mpsc;
 use wire::page_streams;
 
 /// How long a new shepherd that lives may take to listen. On a busy machine, that takes seconds.
-const START_LIMIT: Duration = Duration::from_secs(60);
+const START_LIMIT: Duration = Duration::from_mins(1);
 /// The most orders that may wait for one shepherd.
 const ORDERS: usize = 16;
 

@@ -22,7 +22,7 @@ use std::sync::atomic::{AtomicU16, Ordering};
 use std::time::{Duration, Instant};
 
 /// Longest wait for anything that has to come.
-const LIMIT: Duration = Duration::from_secs(60);
+const LIMIT: Duration = Duration::from_mins(1);
 
 struct Node {
     daemon: Child,
@@ -267,7 +267,7 @@ fn jobs_are_known_and_survive_the_daemon() {
     let spec =
         JobSpec { name: Some("nap".into()), command: vec!["nap".into()], locked: true, ..JobSpec::default() };
     let registered = client.call(&Request::Register(Box::new(spec))).expect("registered");
-    assert!(matches!(registered, Response::Registered { job: 1, .. }), "{registered:?}");
+    std::assert_matches!(registered, Response::Registered { job: 1, .. });
     let mut sleeper = Command::new("sleep").arg("60").spawn().expect("sleeps");
     let own = std::process::id() as i32;
     let child = sleeper.id() as i32;
@@ -281,7 +281,7 @@ fn jobs_are_known_and_survive_the_daemon() {
 
     // A process at home can be moved home, which changes nothing. A word that names no process is an error.
     let request = |what: &str| Request::Migrate(MigrateRequest { progress: true, ..move_of(what, "home") });
-    assert!(matches!(client.call(&request(&child.to_string())), Ok(Response::Migrated { .. })));
+    std::assert_matches!(client.call(&request(&child.to_string())), Ok(Response::Migrated { .. }));
     assert_eq!(client.call(&request("job:nix")).expect_err("unknown").kind, ErrorKind::Failed);
     assert_eq!(client.call(&request("x")).expect_err("no PID").kind, ErrorKind::Usage);
     client.call(&Request::NodeSwitch { switch: NodeSwitch::Block }).expect("root may");

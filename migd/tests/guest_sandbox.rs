@@ -102,7 +102,7 @@ impl Victim {
     }
 
     fn answer(&mut self) -> Result<String, String> {
-        let deadline = Instant::now() + Duration::from_secs(60);
+        let deadline = Instant::now() + Duration::from_mins(1);
         let mut text = String::new();
         while Instant::now() < deadline {
             let mut ready = [nix::poll::PollFd::new(self.master.as_fd(), nix::poll::PollFlags::POLLIN)];
@@ -304,7 +304,7 @@ fn a_process_lives_in_its_sandbox_as_at_home() {
 
     // A guest waits in a call that it cannot make on the host. It can be frozen and killed meanwhile.
     victim.master.write_all(b"os.sync()\n").expect("written");
-    assert_eq!(guest.retreats.recv_timeout(Duration::from_secs(60)).expect("a retreat"), "sync");
+    assert_eq!(guest.retreats.recv_timeout(Duration::from_mins(1)).expect("a retreat"), "sync");
     guest.supervisor.freeze().expect("freezes").thaw().expect("thaws");
     assert_eq!(guest.retreats.recv_timeout(Duration::from_secs(5)).expect("again"), "sync");
     guest.sandbox.kill(guest.home_pid, libc::SIGTERM).expect("sent");

@@ -21,7 +21,7 @@ use wire::session::Reply;
 
 const PARENT: i64 = 777;
 /// Longest wait for anything that has to come.
-const LIMIT: Duration = Duration::from_secs(60);
+const LIMIT: Duration = Duration::from_mins(1);
 
 /// Home, which answers with numbers that cannot be right on this machine.
 struct Home {

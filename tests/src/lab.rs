@@ -16,7 +16,7 @@ use std::time::{Duration, Instant};
 pub static PATIENCE: LazyLock<Duration> =
     LazyLock::new(|| Duration::from_secs(crate::setting("SYSTEST_PATIENCE", 180)));
 /// Limit of a command. No command here takes half of it. Without the limit, one hang would stop all tests.
-const COMMAND_LIMIT: Duration = Duration::from_secs(600);
+const COMMAND_LIMIT: Duration = Duration::from_mins(10);
 
 /// A running lab.
 #[derive(Debug)]

@@ -74,7 +74,7 @@ impl Terminal {
                 assert!(
                     Instant::now() < until,
                     "{text:?} does not appear on the terminal, which shows: {}",
-                    &*screen
+                    *screen
                 );
             }
             std::thread::sleep(Duration::from_millis(20));

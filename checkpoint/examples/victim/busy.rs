@@ -556,7 +556,7 @@ fn shared(meeting: &Meeting) {
     let private = anonymous(64);
     let child = fork(|| {
         let mut random = Random(14);
-        for n in 1.. {
+        for n in 1..u64::MAX {
             fill(at(memory, 32 + random.below(32)), PAGE, n);
             std::thread::sleep(std::time::Duration::from_micros(50));
         }

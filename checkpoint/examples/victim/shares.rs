@@ -192,7 +192,7 @@ pub fn leaderless(meeting: &Meeting) {
         }
         let child = fork(|| {
             loop {
-                std::thread::sleep(std::time::Duration::from_secs(60));
+                std::thread::sleep(std::time::Duration::from_mins(1));
             }
         });
         LEADER_GONE.store(true, SeqCst);

@@ -287,7 +287,7 @@ impl Deputy {
     /// caught but not reported yet. After an error the deputy is killed, as nobody would ever end it.
     pub fn freeze(mut self) -> Result<(Tracee, Vec<SigInfo>), TraceeError> {
         /// A deputy runs only the stub, so it stops as soon as it gets a CPU.
-        const PATIENCE: Duration = Duration::from_secs(365 * 24 * 3600);
+        const PATIENCE: Duration = Duration::from_hours(8760);
         let mut freeze = || {
             self.interrupted()?;
             self.enter_park_loop()?;

@@ -298,7 +298,7 @@ impl<'a> Inside<'a> {
         };
         let calls: Vec<Call> = timers.iter().flat_map(questions).collect();
         let replies = self.tracee.must_all(0, &calls)?;
-        let answers = replies.chunks_exact(2 + 2 * TIMES_ASKED).map(|of_one| {
+        let answers = replies.as_chunks::<{ 2 + 2 * TIMES_ASKED }>().0.iter().map(|of_one| {
             let time = |reply: &Reply| (reply.value == 0).then(|| one_time(reply.answer(0)));
             let answer = |n: usize| {
                 let (interval_ns, value_ns) = two_times(of_one[n].answer(0), 1_000_000_000);

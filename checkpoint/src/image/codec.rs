@@ -80,7 +80,7 @@ mod tests {
         let new =
             encode(&(7u32, "ab".to_string(), vec![1u8], Some(2u64), true, vec![(3, 4)])).expect("encodes");
         assert_eq!(decode_older::<New>(&new).expect("decodes").5, [(3, 4)]);
-        assert!(matches!(decode_older::<(u32, String)>(&new), Err(CodecError::Trailing(_))));
+        std::assert_matches!(decode_older::<(u32, String)>(&new), Err(CodecError::Trailing(_)));
     }
 
     #[test]
@@ -88,7 +88,7 @@ mod tests {
         let mut bytes = encode(&(1u32, 2u32)).expect("encodes");
         assert!(decode::<(u32, u32)>(&bytes[..7]).is_err());
         bytes.push(0);
-        assert!(matches!(decode::<(u32, u32)>(&bytes), Err(CodecError::Trailing(1))));
+        std::assert_matches!(decode::<(u32, u32)>(&bytes), Err(CodecError::Trailing(1)));
         // A vector that claims 2^60 elements must be an error, not an allocation.
         let hostile = (1u64 << 60).to_le_bytes();
         assert!(decode::<Vec<u8>>(&hostile).is_err());

@@ -154,7 +154,7 @@ mod tests {
         let target = || proc::link(pid, "fd/0").ok();
         assert_eq!(target().as_deref(), Some(&b"anon_inode:[userfaultfd]"[..]));
         let stray = |until| InheritedFd { number: 0, until };
-        let later = Instant::now() + Duration::from_secs(600);
+        let later = Instant::now() + Duration::from_mins(10);
         // A child keeps the userfaultfd of another process' memory.
         if let Ok(other) = Tracking::of_this_process() {
             stray(later).sweep(std::process::id() as i32, &other);

@@ -191,7 +191,7 @@ mod tests {
         let round = Measured { pages: 1000, left: 500, took: Duration::from_millis(40) };
         let verdict = |rounds| Rule::default().judge(&vec![round; rounds], &costs(100.0));
         assert_eq!(verdict(2), Verdict::AnotherRound);
-        assert!(matches!(verdict(3), Verdict::DoesNotConverge { .. }));
+        std::assert_matches!(verdict(3), Verdict::DoesNotConverge { .. });
     }
 
     #[test]
@@ -201,7 +201,7 @@ mod tests {
         assert!(predicted_freeze > Duration::from_secs(1));
         assert_eq!(rounds.len(), 2, "given up at once when it is plain");
         let (verdict, rounds) = simulate(&Rule::with_post_copy(), &costs(100.0), GIB, 50_000.0, GIB);
-        assert!(matches!(verdict, Verdict::DoesNotConverge { .. }));
+        std::assert_matches!(verdict, Verdict::DoesNotConverge { .. });
         assert_eq!(rounds.len(), 1);
     }
 
@@ -232,7 +232,7 @@ mod tests {
         let costs = Costs { newcomers: 10, ..costs(4.0) };
         let verdict =
             |left| Rule::default().judge(&[Measured { pages: GIB, left, took: Duration::ZERO }], &costs);
-        assert!(matches!(verdict(300), Verdict::StopNow { .. }));
+        std::assert_matches!(verdict(300), Verdict::StopNow { .. });
         assert_eq!(verdict(3000), Verdict::AnotherRound);
     }
 
@@ -244,19 +244,19 @@ mod tests {
         let rule = Rule::default();
         assert_eq!(rule.judge(&rounds, &costs(1000.0)), Verdict::AnotherRound);
         rounds.push(round(58_000, 9_000, 230));
-        assert!(matches!(
+        std::assert_matches!(
             rule.judge(&rounds, &costs(1000.0)),
             Verdict::StopNow { .. } | Verdict::AnotherRound
-        ));
+        );
         rounds.extend([round(9_000, 9_000, 40), round(9_000, 9_000, 40)]);
-        assert!(matches!(rule.judge(&rounds, &costs(1000.0)), Verdict::DoesNotConverge { .. }));
+        std::assert_matches!(rule.judge(&rounds, &costs(1000.0)), Verdict::DoesNotConverge { .. });
     }
 
     #[test]
     fn a_cap_of_one_round_ends_it_whatever_is_left() {
         let rule = Rule { max_rounds: 1, ..Rule::default() };
         let (verdict, rounds) = simulate(&rule, &costs(1000.0), GIB, 1e5, GIB);
-        assert!(matches!(verdict, Verdict::DoesNotConverge { .. }));
+        std::assert_matches!(verdict, Verdict::DoesNotConverge { .. });
         assert_eq!(rounds.len(), 1);
     }
 

@@ -59,7 +59,7 @@ mod tests {
         let ranges = files_in_use(pid).expect("it lives");
         let here = this_program_is_in_use as *const () as u64;
         assert!(ranges.iter().any(|&(start, end)| (start..end).contains(&here)));
-        assert!(ranges.windows(2).all(|pair| pair[0].1 <= pair[1].0));
+        assert!(ranges.array_windows().all(|[one, next]| one.1 <= next.0));
         read_ahead(pid, &ranges);
         assert!(files_in_use(i32::MAX).is_err());
     }

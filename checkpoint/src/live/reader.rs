@@ -191,7 +191,7 @@ fn page_by_page<E>(
     if memory.read(addr, bytes).is_ok() {
         return each(Page::Data(addr, Contents::Part(bytes)));
     }
-    for (page, bytes) in (addr..).step_by(PAGE as usize).zip(bytes.chunks_exact_mut(PAGE as usize)) {
+    for (page, bytes) in (addr..).step_by(PAGE as usize).zip(bytes.as_chunks_mut::<{ PAGE as usize }>().0) {
         match memory.read(page, bytes) {
             Ok(()) => each(Page::Data(page, Contents::Part(bytes)))?,
             Err(TraceeError::Kernel { errno, .. }) => each(Page::Unread(page, errno))?,

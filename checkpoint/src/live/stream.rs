@@ -177,7 +177,7 @@ impl RoundReader {
         }
         let vmas: Vec<Vma> = codec::decode(&body)?;
         let rises = vmas.iter().all(|vma| vma.start < vma.end)
-            && vmas.windows(2).all(|pair| pair[0].end <= pair[1].start);
+            && vmas.array_windows().all(|[one, next]| one.end <= next.start);
         if !rises || vmas.len() > MAX_MAPPINGS {
             return Err(self.damaged("mappings that cannot be"));
         }

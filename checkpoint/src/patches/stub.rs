@@ -182,11 +182,13 @@ impl Journal {
     /// The entries' bytes.
     pub fn entries(&self) -> Vec<u8> {
         let mut out = vec![0; self.threads.len() * ENTRY_LEN as usize];
-        for (entry, (tid, mask, regs)) in out.chunks_exact_mut(ENTRY_LEN as usize).zip(&self.threads) {
+        for (entry, (tid, mask, regs)) in
+            out.as_chunks_mut::<{ ENTRY_LEN as usize }>().0.iter_mut().zip(&self.threads)
+        {
             entry[..8].copy_from_slice(&(*tid as u64).to_le_bytes());
             entry[8..16].copy_from_slice(&mask.to_le_bytes());
-            for (slot, value) in entry[16..].chunks_exact_mut(8).zip(regs.0) {
-                slot.copy_from_slice(&value.to_le_bytes());
+            for (slot, value) in entry[16..].as_chunks_mut::<8>().0.iter_mut().zip(regs.0) {
+                *slot = value.to_le_bytes();
             }
         }
         out
@@ -205,11 +207,11 @@ impl Journal {
 
     /// Reads the entries that follow a header.
     pub fn parse_entries(phase: Phase, bytes: &[u8]) -> Journal {
-        let thread = |entry: &[u8]| {
+        let thread = |entry: &[u8; ENTRY_LEN as usize]| {
             let regs = Regs(std::array::from_fn(|n| u64_at(entry, 16 + 8 * n)));
             (u64_at(entry, 0) as i32, u64_at(entry, 8), regs)
         };
-        Journal { phase, threads: bytes.chunks_exact(ENTRY_LEN as usize).map(thread).collect() }
+        Journal { phase, threads: bytes.as_chunks::<{ ENTRY_LEN as usize }>().0.iter().map(thread).collect() }
     }
 }
 

@@ -97,7 +97,7 @@ pub(super) fn check_image(image: &ProcessImage) -> Result<(), RestoreError> {
     }
     image.mm.vmas.iter().try_for_each(huge::check)?;
     aio::check(&image.mm)?;
-    let ordered = image.mm.vmas.windows(2).all(|pair| pair[0].end <= pair[1].start);
+    let ordered = image.mm.vmas.array_windows().all(|[one, next]| one.end <= next.start);
     if !ordered || image.mm.vmas.iter().any(|vma| vma.start >= vma.end || vma.start % 4096 != 0) {
         return unfit("mappings that overlap");
     }

@@ -27,7 +27,7 @@ const MAX_FD: i32 = 1 << 20;
 
 /// Fails if a table is not consistent.
 pub fn check(files: &FilesImage) -> Result<(), RestoreError> {
-    let rising = files.fds.windows(2).all(|pair| pair[0].fd < pair[1].fd);
+    let rising = files.fds.array_windows().all(|[one, next]| one.fd < next.fd);
     let there = |fd: &FdImage| (0..=MAX_FD).contains(&fd.fd) && (fd.file as usize) < files.files.len();
     if !rising || !files.fds.iter().all(there) {
         return Err(RestoreError::inconsistent("its table of descriptors"));

@@ -33,7 +33,7 @@ use std::time::{Duration, Instant};
 /// Most stops that the threads of a round may make on their way. More mean that something is wrong with them.
 const MAX_STOPS: u32 = 2000;
 /// How long one single call may take (locking or unmapping hundreds of GiB takes a while).
-const CALL_LIMIT: Duration = Duration::from_secs(300);
+const CALL_LIMIT: Duration = Duration::from_mins(5);
 
 /// One system call of a batch.
 #[derive(Debug, Clone)]
@@ -585,7 +585,12 @@ impl Tracee {
         let mut records = vec![0; count * RECORD_LEN];
         self.read_mem(round.stub.at + stub::RECORDS, &mut records)?;
         // A call's result is the last word of its record.
-        Ok(records.chunks_exact(RECORD_LEN).map(|record| u64_at(record, RECORD_LEN - 8) as i64).collect())
+        Ok(records
+            .as_chunks::<RECORD_LEN>()
+            .0
+            .iter()
+            .map(|record| u64_at(record, RECORD_LEN - 8) as i64)
+            .collect())
     }
 
     fn first_not_run(&self, round: &Round, jobs: &[(usize, &[Call])]) -> Option<i64> {

@@ -26,14 +26,18 @@ impl Model {
                 let mut gaps = vec![0];
                 gaps.extend(vmas.iter().flat_map(|vma| [vma.start, vma.end]));
                 gaps.push(u64::MAX);
-                gaps.chunks_exact(2)
+                gaps.as_chunks::<2>()
+                    .0
+                    .iter()
                     .filter(|gap| gap[0] < gap[1])
                     .for_each(|gap| self.drop_range(gap[0], gap[1]));
             }
             Change::Replaced { addr, len } | Change::Gone { addr, len } => self.drop_range(addr, addr + len),
             Change::Data { addr, bytes } => {
                 assert!(!bytes.is_empty() && bytes.len() % PAGE as usize == 0 && bytes.len() <= 1 << 20);
-                for (at, page) in (addr..).step_by(PAGE as usize).zip(bytes.chunks_exact(PAGE as usize)) {
+                for (at, page) in
+                    (addr..).step_by(PAGE as usize).zip(bytes.as_chunks::<{ PAGE as usize }>().0)
+                {
                     self.pages.insert(at, page.to_vec());
                 }
             }

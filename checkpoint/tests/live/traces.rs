@@ -41,7 +41,7 @@ fn armed(pid: i32) -> usize {
         let hex = |text| u64::from_str_radix(text, 16).expect("hexadecimal");
         let mut words = vec![0; ((hex(end) - hex(start)) / 4096 * 8) as usize];
         let _ = pagemap.read_at(&mut words, hex(start) / 4096 * 8);
-        count += words.chunks_exact(8).filter(|word| word[7] >> 1 & 1 == 1).count();
+        count += words.as_chunks::<8>().0.iter().filter(|word| word[7] >> 1 & 1 == 1).count();
     }
     count
 }

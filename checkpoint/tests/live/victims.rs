@@ -222,6 +222,6 @@ fn its_end_is_told() {
     let pid = victim.pid();
     drop(victim);
     let ended = Model::default().round(&mut tracker).map(drop);
-    assert!(matches!(ended, Err(LiveError::Ended { .. })), "{ended:?}");
+    std::assert_matches!(ended, Err(LiveError::Ended { .. }));
     assert!(matches!(Tracker::start(pid), Err(LiveError::Ended { .. })));
 }

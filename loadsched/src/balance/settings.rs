@@ -170,7 +170,7 @@ mod tests {
             assert!(other.set(&key, "NaN").is_err());
         }
         assert_eq!((&settings, &other), (&Settings::default(), &Settings::default()));
-        assert!(matches!(settings.set("x", "1"), Err(SettingsError::Unknown(_))));
+        std::assert_matches!(settings.set("x", "1"), Err(SettingsError::Unknown(_)));
         settings.set("hysteresis", "0.8").expect("in range");
         assert_eq!(settings.show()["hysteresis"], "0.8");
     }

@@ -257,7 +257,7 @@ mod tests {
         });
         // The second question has this time too, which has to suffice on a busy machine.
         let mut client = Client::patient(path, Duration::from_secs(3)).expect("connects");
-        assert!(matches!(client.call(&Request::Bring), Ok(Response::Done)));
+        std::assert_matches!(client.call(&Request::Bring), Ok(Response::Done));
         daemon.join().expect("answered");
     }
 

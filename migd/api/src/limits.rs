@@ -75,8 +75,7 @@ pub fn shortened_command(words: impl IntoIterator<Item = String>) -> Vec<String>
     let (mut left, mut kept) = (MAX_COMMAND, Vec::new());
     for mut word in words {
         if word.len() >= left {
-            let end = (0..=left.min(word.len())).rev().find(|at| word.is_char_boundary(*at));
-            word.truncate(end.unwrap_or(0));
+            word.truncate(word.floor_char_boundary(left));
             kept.push(word);
             break;
         }

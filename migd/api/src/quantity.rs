@@ -37,7 +37,7 @@ fn of_slurm(text: &str) -> Option<Duration> {
 
 /// Reads how long a job waits for a link that is cut.
 pub fn patience(text: &str) -> Result<Duration, String> {
-    const ALLOWED: std::ops::RangeInclusive<Duration> = Duration::from_secs(3)..=Duration::from_secs(86_400);
+    const ALLOWED: std::ops::RangeInclusive<Duration> = Duration::from_secs(3)..=Duration::from_hours(24);
     let time = duration(text)?;
     if ALLOWED.contains(&time) { Ok(time) } else { Err(format!("`{text}` is not between 3s and 1d")) }
 }
@@ -112,13 +112,13 @@ mod tests {
     #[test]
     fn times() {
         assert_eq!(duration("500ms"), Ok(Duration::from_millis(500)));
-        assert_eq!(duration("2m"), Ok(Duration::from_secs(120)));
+        assert_eq!(duration("2m"), Ok(Duration::from_mins(2)));
         for text in ["1h30m", "1.5h", "01:30:00", "90:00", "0-1:30", "1 h 30 m", "1hour 30min", "5400"] {
-            assert_eq!(duration(text), Ok(Duration::from_secs(5400)), "{text}");
+            assert_eq!(duration(text), Ok(Duration::from_mins(90)), "{text}");
         }
         assert_eq!(
             ["1w", "7-0", "6-23:59:60"].map(duration),
-            [(); 3].map(|()| Ok(Duration::from_secs(604_800)))
+            [(); 3].map(|()| Ok(Duration::from_hours(168)))
         );
         assert_eq!(duration("0.2ms"), Ok(Duration::from_micros(200)));
         assert_eq!(duration("1.5"), Ok(Duration::from_millis(1500)));

@@ -172,8 +172,8 @@ mod tests {
         let token = Token { fingerprint: ours.fingerprint(), secret: [9; HALF_LEN] };
         let (key, heard) = join(&token, &ours, &ours);
         assert_eq!((key.expect("the key"), heard), (ours.text.clone(), Some(token.secret)));
-        assert!(matches!(join(&token, &theirs, &theirs), (Err(JoinError::OtherCluster), None)));
+        std::assert_matches!(join(&token, &theirs, &theirs), (Err(JoinError::OtherCluster), None));
         // Anybody can have the certificate: members hand it out.
-        assert!(matches!(join(&token, &ours, &theirs), (Err(JoinError::Exchange(_)), None)));
+        std::assert_matches!(join(&token, &ours, &theirs), (Err(JoinError::Exchange(_)), None));
     }
 }

@@ -118,7 +118,7 @@ pub fn server_name() -> ServerName<'static> {
 
 /// The cryptography for TLS, with the fastest cipher first: gigabytes of memory go over these connections.
 fn provider() -> Arc<CryptoProvider> {
-    let mut provider = rustls::crypto::ring::default_provider();
+    let mut provider = rustls::crypto::aws_lc_rs::default_provider();
     provider.cipher_suites.sort_by_key(|suite| suite.suite() != CipherSuite::TLS13_AES_128_GCM_SHA256);
     Arc::new(provider)
 }
@@ -294,18 +294,18 @@ mod tests {
     fn the_file_is_private_whole_and_never_overwritten() {
         let folder = tempfile::tempdir().expect("a folder");
         let path = folder.path().join("etc/cluster.key");
-        assert!(matches!(ClusterKey::load(&path), Err(KeyError::Missing(_))));
+        std::assert_matches!(ClusterKey::load(&path), Err(KeyError::Missing(_)));
         create(&path).expect("created");
         assert_eq!(fs::metadata(&path).expect("there").mode() & 0o7777, 0o600);
-        assert!(matches!(create(&path), Err(KeyError::Exists(_))));
+        std::assert_matches!(create(&path), Err(KeyError::Exists(_)));
         let copy = folder.path().join("copy");
         install(&path, &copy).expect("installed");
         ClusterKey::load(&copy).expect("loads");
         fs::set_permissions(&copy, fs::Permissions::from_mode(0o640)).expect("chmod");
-        assert!(matches!(ClusterKey::load(&copy), Err(KeyError::Open { .. })));
+        std::assert_matches!(ClusterKey::load(&copy), Err(KeyError::Open { .. }));
         let text = fs::read_to_string(&path).expect("read");
         let cut = folder.path().join("cut");
         fs::write(&cut, &text[..text.len() / 2]).expect("written");
-        assert!(matches!(install(&cut, &folder.path().join("new")), Err(KeyError::Malformed { .. })));
+        std::assert_matches!(install(&cut, &folder.path().join("new")), Err(KeyError::Malformed { .. }));
     }
 }

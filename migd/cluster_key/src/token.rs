@@ -5,9 +5,9 @@
 //! the name of a file in its state directory. So `mosctl` makes tokens whether or not the daemon runs, and renaming that
 //! file spends a token exactly once.
 
+use aws_lc_rs::digest::{SHA256, digest};
+use aws_lc_rs::rand::{SecureRandom, SystemRandom};
 use data_encoding::BASE32_DNSSEC;
-use ring::digest::{SHA256, digest};
-use ring::rand::{SecureRandom, SystemRandom};
 use std::fmt;
 use std::fs::{self, DirBuilder};
 use std::io;
@@ -23,7 +23,7 @@ const FOLDER: &str = "tokens";
 /// The ending of the file of a token that was used.
 const USED: &str = "used";
 /// How long a token is remembered after its end, so that its refusal can name the reason.
-const REMEMBERED: Duration = Duration::from_secs(7 * 86_400);
+const REMEMBERED: Duration = Duration::from_hours(168);
 
 /// A half of a token.
 pub type Half = [u8; HALF_LEN];
@@ -151,7 +151,7 @@ fn end_of(file: &Path) -> Option<SystemTime> {
 mod tests {
     use super::*;
 
-    const LIFE: Duration = Duration::from_secs(900);
+    const LIFE: Duration = Duration::from_mins(15);
 
     #[test]
     fn a_token_is_read_as_it_is_written() {

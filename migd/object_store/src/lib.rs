@@ -57,8 +57,6 @@ pub enum Verb {
 
 /// Carries out a verb, and says what has failed.
 pub fn main(verb: Verb) -> ExitCode {
-    // An error means that there is one already.
-    let _ = rustls::crypto::ring::default_provider().install_default();
     let (what, done) = match verb {
         Verb::Upload(args) => ("checkpoints cannot be kept in the shared place", uploader::main(&args)),
         Verb::TakeOver => ("a job was not taken over", successor::main()),

@@ -16,7 +16,7 @@ const BUCKET: &str = "s3://";
 /// How often a request to a bucket is repeated, with growing pauses. A user waits for it, or the caller tries again anyway.
 const RETRIES: usize = 5;
 /// How long a bucket may be silent. A request as a whole has no limit, as a part may be large and the link slow.
-const SILENCE_LIMIT: Duration = Duration::from_secs(600);
+const SILENCE_LIMIT: Duration = Duration::from_mins(10);
 
 /// How long a user waits for a place that does not answer.
 const PROBE_LIMIT: Duration = Duration::from_secs(30);

@@ -139,7 +139,7 @@ async fn uploader(args: &UploaderArgs, location: &Location, since: u64) -> Resul
         let mut asked_to_end = signal(SignalKind::terminate())?;
         let ends = async {
             let note_series = async {
-                holder.series.replace(Some(await_copy().await).filter(|_| name != HOME));
+                holder.series.replace((name != HOME).then_some(await_copy().await));
                 std::future::pending::<()>().await;
             };
             tokio::select! { () = note_series => {}, () = await_end() => {} }

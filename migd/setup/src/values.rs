@@ -25,7 +25,7 @@ impl Default for Values {
     fn default() -> Values {
         Values {
             balance: true,
-            patience: Duration::from_secs(300),
+            patience: Duration::from_mins(5),
             write_lag: Duration::from_secs(1),
             limits: Limits::default(),
             balancer: loadsched::Settings::default(),

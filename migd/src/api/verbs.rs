@@ -131,7 +131,7 @@ async fn repeat<F: Future<Output = Response>>(
 }
 
 fn period(interval_ms: u64) -> Duration {
-    Duration::from_millis(interval_ms).clamp(MIN_INTERVAL, Duration::from_secs(3600))
+    Duration::from_millis(interval_ms).clamp(MIN_INTERVAL, Duration::from_hours(1))
 }
 
 /// The Unix time so many seconds ago, ms; 0 if no number is given.

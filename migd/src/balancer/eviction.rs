@@ -24,7 +24,7 @@ use std::time::{Duration, Instant};
 use tokio::task::JoinSet;
 
 /// The time limit if nobody names a deadline.
-const PATIENCE: Duration = Duration::from_secs(600);
+const PATIENCE: Duration = Duration::from_mins(10);
 /// The pause between two rounds.
 const PAUSE: Duration = Duration::from_millis(500);
 /// How often the daemon looks during a pause whether the last guest has gone.

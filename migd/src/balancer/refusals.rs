@@ -130,7 +130,7 @@ mod tests {
             }
         }
         assert_eq!(asked, 7, "in an hour");
-        let now = start + Duration::from_secs(3600);
+        let now = start + Duration::from_hours(1);
         assert!(
             refusals
                 .why(&siblings("python3 pool.py"), now)

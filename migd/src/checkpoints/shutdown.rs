@@ -14,7 +14,7 @@ use tokio::process::Command;
 /// How often it is looked whether any job has checkpoints.
 const LOOK_EVERY: Duration = Duration::from_secs(1);
 /// The pause before the lock is taken again: logind is missing, or a shutdown may have been called off.
-const AGAIN: Duration = Duration::from_secs(60);
+const AGAIN: Duration = Duration::from_mins(1);
 /// The command that holds the lock, and prints a line when a shutdown begins or is called off. It ends with the daemon.
 const HOLDER: [&str; 13] = [
     "setpriv",

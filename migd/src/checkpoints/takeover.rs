@@ -23,7 +23,7 @@ const TELL_EVERY: Duration = Duration::from_secs(2);
 /// The silence after which the job's lease is looked at.
 const SILENCE: Duration = Duration::from_secs(7);
 /// The silence after which a takeover record is dropped.
-const KEPT_FOR: Duration = Duration::from_secs(24 * 3600);
+const KEPT_FOR: Duration = Duration::from_hours(24);
 /// The most bytes of the variables in a takeover record, and the records in one message. Together they stay below a frame.
 const MAX_VARIABLES: usize = 8 << 10;
 const AT_ONCE: usize = 4;

@@ -11,7 +11,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 /// How long a node that is down is still shown.
-const SHOW_DOWN: Duration = Duration::from_secs(600);
+const SHOW_DOWN: Duration = Duration::from_mins(10);
 /// The trouble with two nodes of one name, and what to do about it.
 pub const DOUBLED: &str = "two nodes have one name, and nothing moves to or from them; \
                            name one otherwise: `name = \"…\"` in its /etc/migd/migd.toml, and restart it";

@@ -69,7 +69,7 @@ fn settings() -> foca::Config {
     };
     foca::Config {
         suspect_to_down_after: Duration::from_secs(4),
-        remove_down_after: Some(Duration::from_secs(600)),
+        remove_down_after: Some(Duration::from_mins(10)),
         max_packet_size: NonZeroUsize::new(16 << 10).expect("not zero"),
         periodic_announce: every(10, 1),
         periodic_announce_to_down_members: every(3, 3),

@@ -12,7 +12,7 @@ use std::time::{Duration, Instant, SystemTime};
 
 /// How long a trouble is remembered after its last sign. A node with another key or version dials every few seconds, so
 /// a silent one has gone.
-const LASTS: Duration = Duration::from_secs(60);
+const LASTS: Duration = Duration::from_mins(1);
 /// The most troubles that are remembered.
 const MAX: usize = 64;
 /// The difference between two clocks that is tolerated: a busy node needs time to answer.

@@ -101,7 +101,7 @@ impl Tree {
                 news.descendants.insert(*pid, ancestor);
             }
         }
-        for (_, born) in self.born.iter_mut() {
+        for born in self.born.values_mut() {
             born.missed += 1;
         }
         // A process that was born after the look had begun is in the next one. Until then its parents have to be known

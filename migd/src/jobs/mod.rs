@@ -36,7 +36,7 @@ const MAX_PROCESSES: usize = 65_536;
 const REMEMBER_ENDED: Duration = Duration::from_secs(45);
 
 /// How long `mosps` shows a process that was lost.
-const LIST_LOST: Duration = Duration::from_secs(60);
+const LIST_LOST: Duration = Duration::from_mins(1);
 
 /// One job.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]

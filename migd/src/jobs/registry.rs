@@ -30,7 +30,7 @@ const ALL_ACCOUNTS: &str = "accounts.json";
 /// The file in the state directory with the CPU time that commands have needed.
 const HABITS: &str = "habits.json";
 /// How often that file and the figures of all jobs are written. What was learnt since is lost if the daemon is killed.
-const LEARNT_EVERY: Duration = Duration::from_secs(60);
+const LEARNT_EVERY: Duration = Duration::from_mins(1);
 /// How long changes are gathered, to be written together.
 const GATHER: Duration = Duration::from_millis(20);
 

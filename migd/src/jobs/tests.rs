@@ -235,7 +235,7 @@ fn who_comes_again_is_known() {
         jobs.register(&stat(10, 1, run), 1000, spec());
         assert_eq!(expected(&jobs), None, "run {run}");
         for cpu_ms in [0, 60_000] {
-            now += Duration::from_secs(60);
+            now += Duration::from_mins(1);
             jobs.scanned(&table(&[Stat { cpu_ms, ..stat(10, 1, run) }]), now);
         }
         jobs.scanned(&table(&[]), now);

@@ -17,7 +17,7 @@ use wire::control::{HomeOrder, MoveFigures};
 const GRACE: Duration = Duration::from_secs(15);
 /// How long a shepherd may take to report the end of a move that was called off. This is longer than it waits for a
 /// target of which nobody knows whether it runs.
-const CALL_OFF_LIMIT: Duration = Duration::from_secs(60);
+const CALL_OFF_LIMIT: Duration = Duration::from_mins(1);
 
 /// Tries a move that somebody has asked for. A descriptor that blocks only the frozen processes is mostly a connection
 /// between them that is just being made or closed, so a quick move is tried again. The balancer comes again by itself.

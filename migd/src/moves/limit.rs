@@ -6,7 +6,7 @@ use crate::Daemon;
 use std::time::Duration;
 
 /// The limit of a process without much memory.
-pub const MOVE_LIMIT: Duration = Duration::from_secs(300);
+pub const MOVE_LIMIT: Duration = Duration::from_mins(5);
 /// The rate at which memory still arrives in time, bytes a second.
 const SLOWEST: u64 = 500_000;
 /// The times that all memory may be sent within `migration_bandwidth`.

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 /// How long a retreat waits for a move that is under way.
-const RETREAT_LIMIT: Duration = Duration::from_secs(120);
+const RETREAT_LIMIT: Duration = Duration::from_mins(2);
 
 /// Calls off a long move from host to host. The guest would wait for all of it, and then for its way home.
 async fn call_off_onward_move(daemon: &Daemon, pid: i32) {
@@ -71,7 +71,7 @@ pub fn retreat(daemon: &Arc<Daemon>, pid: i32) {
 pub async fn watch_confinement(daemon: Arc<Daemon>) {
     const LOOK_EVERY: Duration = Duration::from_secs(2);
     /// A way home may fail, as the job does not fit under its new limit.
-    const TRY_EVERY: Duration = Duration::from_secs(60);
+    const TRY_EVERY: Duration = Duration::from_mins(1);
     let mut tried = BTreeMap::<i32, Instant>::new();
     loop {
         tokio::time::sleep(LOOK_EVERY).await;

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 /// The user id of a user who is not known here, and so owns nothing. No process can have it (setuid(2)).
 pub const STRANGER: u32 = u32::MAX;
 /// How long the name of a user is used again, and how long a directory service may take to tell it.
-const NAME_KEPT: Duration = Duration::from_secs(60);
+const NAME_KEPT: Duration = Duration::from_mins(1);
 const NAME_LIMIT: Duration = Duration::from_secs(1);
 
 /// The sender of a request, as the kernel names it.

@@ -34,7 +34,7 @@ const MAX_HALF_OPEN: usize = 64;
 /// How long a connection may take for its preamble and handshake.
 const PROOF_LIMIT: Duration = Duration::from_secs(5);
 /// How long a peer may be silent before its connection is closed. It dials again when it has something to say.
-const SILENCE_LIMIT: Duration = Duration::from_secs(60);
+const SILENCE_LIMIT: Duration = Duration::from_mins(1);
 /// The most questions of one peer that are answered at the same time.
 const MAX_QUESTIONS: usize = 16;
 

@@ -65,7 +65,7 @@ fn the_hook_hears_of_each_job_and_an_account_outlives_a_restart() {
     drop(node);
     let node = start();
     let killed = node.client().call(&Request::Signal { what: "job:long".into(), signal: 9 });
-    assert!(matches!(&killed, Ok(Response::Signalled { pids }) if *pids == [long.id() as i32]), "{killed:?}");
+    std::assert_matches!(&killed, Ok(Response::Signalled { pids }) if *pids == [long.id() as i32]);
     long.wait().expect("ends");
     await_some("the status", || (ended(&node, "long").status == Some(137)).then_some(()));
     assert_eq!(
@@ -157,9 +157,10 @@ fn other_addresses_need_tls_and_metrics_their_token() {
         link.strip_prefix("https://").and_then(|rest| rest.split_once('/')).expect("a link with TLS");
     let mut roots = rustls::RootCertStore::empty();
     roots.add(made.cert.der().clone()).expect("a root");
-    let config = std::sync::Arc::new(
-        rustls::ClientConfig::builder().with_root_certificates(roots).with_no_client_auth(),
-    );
+    let config =
+        rustls::ClientConfig::builder_with_provider(rustls::crypto::aws_lc_rs::default_provider().into());
+    let config = config.with_safe_default_protocol_versions().expect("versions of TLS");
+    let config = std::sync::Arc::new(config.with_root_certificates(roots).with_no_client_auth());
     let scrape = |token: &str| {
         let name = "localhost".try_into().expect("a name");
         let connection = rustls::ClientConnection::new(config.clone(), name).expect("a client");

@@ -30,8 +30,7 @@ pub struct Lifetimes {
 }
 
 /// Ten minutes for a link, and twelve hours for a login.
-pub const LIFETIMES: Lifetimes =
-    Lifetimes { link: Duration::from_secs(600), login: Duration::from_secs(12 * 3600) };
+pub const LIFETIMES: Lifetimes = Lifetimes { link: Duration::from_mins(10), login: Duration::from_hours(12) };
 
 /// A user who has logged in.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]

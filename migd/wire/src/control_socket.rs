@@ -266,7 +266,7 @@ mod tests {
         assert!(heard[0].contains("ready") && heard[1].contains("\"b\"") && heard[2].contains("move_failed"));
         first.write_all(b"nonsense\n{\"order\":\"cancel\",\"id\":7}\n").expect("written");
         let order = told.recv_timeout(Duration::from_secs(5)).expect("an order");
-        assert!(matches!(order, HomeOrder::Cancel { id: 7 }));
+        std::assert_matches!(order, HomeOrder::Cancel { id: 7 });
 
         // The newest daemon wins, and is not told again what was heard.
         let second = UnixStream::connect(&path).expect("connects");

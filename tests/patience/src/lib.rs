@@ -5,7 +5,7 @@
 use std::time::{Duration, Instant};
 
 /// Longest wait for anything.
-pub const LIMIT: Duration = Duration::from_secs(240);
+pub const LIMIT: Duration = Duration::from_mins(4);
 
 /// Whether a condition comes true within the [`LIMIT`].
 #[must_use]

@@ -55,7 +55,7 @@ pub fn parse<A: Parser>() -> A {
         }
         _ => misunderstood(&tool, &error.to_string()),
     };
-    crate::output::fail(&tool, &error);
+    crate::output::report(&tool, &error);
     std::process::exit(ErrorKind::Usage.exit_code())
 }
 

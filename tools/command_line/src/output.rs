@@ -8,10 +8,15 @@ use std::fmt::Write as _;
 use std::io::{self, Write};
 use std::process::ExitCode;
 
-/// Prints an error (what, why, what next) and returns its exit code.
-pub fn fail(tool: &str, error: &ApiError) -> ExitCode {
+/// Prints an error: what, why, what next.
+pub fn report(tool: &str, error: &ApiError) {
     // Standard error may be closed or full. Then there is no way to report anything.
     let _ = io::stderr().lock().write_all(in_three_parts(tool, error).as_bytes());
+}
+
+/// Prints an error and returns its exit code.
+pub fn fail(tool: &str, error: &ApiError) -> ExitCode {
+    report(tool, error);
     ExitCode::from(error.kind.exit_code() as u8)
 }
 

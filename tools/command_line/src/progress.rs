@@ -105,7 +105,7 @@ mod tests {
     #[test]
     fn short_work_shows_nothing() {
         let (screen, terminal) = io::pipe().expect("a pipe");
-        Progress::on(terminal, "first".into(), Duration::from_secs(3600)).set("second".into());
+        Progress::on(terminal, "first".into(), Duration::from_hours(1)).set("second".into());
         assert_eq!(io::read_to_string(screen).expect("read"), "");
     }
 }

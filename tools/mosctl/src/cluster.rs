@@ -17,9 +17,9 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
 /// How long a token is valid, unless the command line says otherwise.
-const TOKEN_LIFE: Duration = Duration::from_secs(15 * 60);
+const TOKEN_LIFE: Duration = Duration::from_mins(15);
 /// A token is as good as the key while it is valid, so none is valid for longer.
-const MAX_TOKEN_LIFE: Duration = Duration::from_secs(86_400);
+const MAX_TOKEN_LIFE: Duration = Duration::from_hours(24);
 const START_BY_HAND: &str = "start the daemon here: `systemctl enable --now migd`, or `migd` without systemd";
 const NAME_STATE_DIR: &str = "be root, or name the daemon's state directory with --state-dir";
 

@@ -11,7 +11,7 @@ use std::time::Duration;
 /// Longest line in either direction.
 const MAX_LINE: u64 = 1 << 20;
 /// Limit of the wait for an answer. The supervisor does one thing at a time, and a restart waits for a daemon.
-const ANSWER_PATIENCE: Duration = Duration::from_secs(120);
+const ANSWER_PATIENCE: Duration = Duration::from_mins(2);
 
 /// An order to the supervisor.
 #[derive(Debug, Clone, Serialize, Deserialize)]

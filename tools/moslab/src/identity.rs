@@ -47,7 +47,7 @@ mod tests {
         let id = ProcessId::of(child.id() as i32).expect("it runs");
         drop(child.stdin.take());
         assert!(
-            crate::wait::until(std::time::Duration::from_secs(60), 2, || (!id.alive()).then_some(()))
+            crate::wait::until(std::time::Duration::from_mins(1), 2, || (!id.alive()).then_some(()))
                 .is_some()
         );
         child.wait().expect("reaped");

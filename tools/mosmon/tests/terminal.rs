@@ -14,7 +14,7 @@ const GIVEN_BACK: &str = "\u{1b}[?1049l";
 
 /// Waits for a condition. `false`: it has not come within a minute.
 fn comes(mut is_so: impl FnMut() -> bool) -> bool {
-    let until = Instant::now() + Duration::from_secs(60);
+    let until = Instant::now() + Duration::from_mins(1);
     while !is_so() {
         if Instant::now() > until {
             return false;

@@ -69,7 +69,7 @@ fn run(args: &Args) -> Result<(), ApiError> {
         }
         print(args, snapshot);
         if let Err(error) = whole {
-            output::fail("mosps", &error);
+            output::report("mosps", &error);
         }
         true
     })?;

@@ -111,7 +111,7 @@ pub fn main() -> ExitCode {
         Ok((Some(command), _)) => return ExitCode::from(exec(&command, &[])),
         Ok((None, command)) => args.command.extend(command),
         Err(error) => {
-            output::fail("mosrun", &error);
+            output::report("mosrun", &error);
             return ExitCode::from(FAILED);
         }
     }
@@ -132,7 +132,7 @@ pub fn main() -> ExitCode {
             None
         }
         Err(error) => {
-            output::fail("mosrun", &error);
+            output::report("mosrun", &error);
             return ExitCode::from(FAILED);
         }
     };
@@ -237,7 +237,7 @@ fn exec(command: &[OsString], secrets: &[&str]) -> u8 {
         _ => (NOT_EXECUTABLE, "run it without mosrun to see whether it is mosrun's doing"),
     };
     let what = format!("cannot run {}", name.to_string_lossy());
-    output::fail("mosrun", &output::error(ErrorKind::Failed, &what, errno.desc(), next));
+    output::report("mosrun", &output::error(ErrorKind::Failed, &what, errno.desc(), next));
     code
 }
 

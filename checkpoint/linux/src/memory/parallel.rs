@@ -67,7 +67,7 @@ mod tests {
             let pieces = map_range(PAGE, end, |start, end| Ok((start, end))).expect("looked at");
             assert!(
                 pieces.len() as u64 <= MOST_PIECES + 1
-                    && pieces.windows(2).all(|pair| pair[0].1 == pair[1].0)
+                    && pieces.array_windows().all(|[one, next]| one.1 == next.0)
             );
             assert_eq!((pieces[0].0, pieces[pieces.len() - 1].1), (PAGE, end));
         }

@@ -66,8 +66,7 @@ pub fn peek(socket: BorrowedFd<'_>, room: usize, flags: i32) -> Result<Peeked, E
             let bytes = std::slice::from_raw_parts(libc::CMSG_DATA(at), length);
             match ((*at).cmsg_level, (*at).cmsg_type) {
                 (libc::SOL_SOCKET, libc::SCM_RIGHTS) => {
-                    let numbers =
-                        bytes.chunks_exact(4).map(|n| RawFd::from_ne_bytes([n[0], n[1], n[2], n[3]]));
+                    let numbers = bytes.as_chunks().0.iter().copied().map(RawFd::from_ne_bytes);
                     out.descriptors.extend(numbers.map(own));
                 }
                 (libc::SOL_SOCKET, libc::SCM_CREDENTIALS) if length == 12 => {

@@ -116,7 +116,7 @@ fn parse_watch(line: &str) -> Option<WatchImage> {
     line.strip_prefix("inotify ")?;
     let device = hex(line, "sdev")?;
     let text = field(line, "f_handle").unwrap_or_default();
-    let pairs = text.as_bytes().chunks_exact(2);
+    let pairs = text.as_bytes().as_chunks::<2>().0.iter();
     let bytes = pairs.map(|pair| u8::from_str_radix(std::str::from_utf8(pair).ok()?, 16).ok());
     Some(WatchImage {
         wd: i32::try_from(hex(line, "wd")?).ok()?,

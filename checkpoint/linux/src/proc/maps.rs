@@ -252,7 +252,7 @@ mod tests {
                      3000-4000 rw-p 00000000 00:05 7   /dev/zero\n\
                      4000-5000 rw-s 00001000 00:01 9   /dev/zero (deleted)\n";
         let vmas = parse(text);
-        assert!(matches!(&vmas[0].backing, Backing::File(file) if file.path.starts_with(b"/SYSV")));
+        std::assert_matches!(&vmas[0].backing, Backing::File(file) if file.path.starts_with(b"/SYSV"));
         assert_eq!((&vmas[1].backing, vmas[1].name.as_deref()), (&Backing::Anon, Some(&b"my heap"[..])));
         assert_eq!(vmas[2].backing, Backing::Anon);
         assert_eq!(vmas[3].backing, Backing::SharedAnon { id: 9, offset: 0x1000 });

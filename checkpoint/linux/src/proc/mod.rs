@@ -171,7 +171,7 @@ pub fn call_of(tid: i32) -> Option<(libc::c_long, [u64; 6])> {
 /// The system call of a thread that cannot go on without the caller's answer. The thread may have lost its CPU before it came
 /// to rest, and on a busy machine it waits seconds for the next turn.
 pub fn call_of_asker(tid: i32) -> Option<(libc::c_long, [u64; 6])> {
-    call_within(tid, Duration::from_secs(60))
+    call_within(tid, Duration::from_mins(1))
 }
 
 /// The stack pointer of a thread that waits in a call. A thread that is only about to wait is waited for up to `limit`.

@@ -114,7 +114,7 @@ mod tests {
             return skips::skip_this("needs root outside of containers, and the process events connector");
         };
         let mut child = Command::new("sh").args(["-c", "exit 7"]).spawn().expect("sh runs");
-        let until = Instant::now() + Duration::from_secs(60);
+        let until = Instant::now() + Duration::from_mins(1);
         while exits.next() != Ok((child.id() as i32, 7 << 8)) {
             assert!(Instant::now() < until, "the exit was not told");
             std::thread::yield_now();

@@ -57,11 +57,10 @@ pub fn act_many(
             nix::fcntl::fcntl(&ours, nix::fcntl::FcntlArg::F_SETFL(flags))?;
             let got = nix::unistd::read(&ours, &mut bytes);
             ended?;
-            let words = bytes[..got?].chunks_exact(4);
-            let words: Vec<i32> =
-                words.map(|word| i32::from_ne_bytes(word.try_into().expect("four"))).collect();
+            let (words, _) = bytes[..got?].as_chunks();
+            let words: Vec<i32> = words.iter().copied().map(i32::from_ne_bytes).collect();
             match words.split_first() {
-                Some((0, all)) => Ok(all.chunks_exact(2).map(|one| [one[0], one[1]]).collect()),
+                Some((0, all)) => Ok(all.as_chunks().0.to_vec()),
                 Some((&errno, _)) => Err(Errno::from_raw(errno)),
                 None => Err(Errno::ECHILD),
             }

@@ -7,6 +7,7 @@
 //! process_vm_readv(2) must not read such pages: it pins them, for which the kernel gives the process a copy of its
 //! own (`gup_must_unshare`, mm/gup.c). A dump would leave a tree that needs several times its memory.
 
+use crate::bytes::words;
 use crate::dump::DumpError;
 use crate::image::MmImage;
 use crate::image::inherited::{Kept, kept};
@@ -115,8 +116,8 @@ impl Frames {
                 Some((_, table)) => table.read(at / PAGE, pages).map_err(failed)?,
                 None => &[],
             };
-            let theirs = theirs.chunks_exact(8).map(word).chain(std::iter::repeat(0));
-            for (mine, theirs) in mine.chunks_exact(8).map(word).zip(theirs) {
+            let theirs = words(theirs).chain(std::iter::repeat(0));
+            for (mine, theirs) in words(mine).zip(theirs) {
                 let whose = whose(mine, theirs);
                 match out.last_mut() {
                     Some(last) if last.1 == at && last.2 == whose => last.1 = at + PAGE,
@@ -132,7 +133,7 @@ impl Frames {
     pub fn common(&mut self, start: u64, end: u64) -> std::io::Result<Vec<(u64, u64)>> {
         let mut found = Vec::new();
         for at in (start..end).step_by((BATCH * PAGE) as usize) {
-            let entries = self.own.read(at / PAGE, BATCH.min((end - at) / PAGE))?.chunks_exact(8).map(word);
+            let entries = words(self.own.read(at / PAGE, BATCH.min((end - at) / PAGE))?);
             let is_common =
                 |&(_, entry): &(u64, u64)| whose(entry, 0) == PageOwner::Common && entry & FRAME != 0;
             let pages = (at..).step_by(PAGE as usize).zip(entries).filter(is_common);
@@ -150,10 +151,6 @@ impl Frames {
             None => (end, false),
         }
     }
-}
-
-fn word(bytes: &[u8]) -> u64 {
-    u64::from_le_bytes(bytes.try_into().expect("eight bytes"))
 }
 
 /// The owner of a page, by its entries in both tables.

@@ -52,7 +52,7 @@ impl Backlog {
         let is_known = |ino: u32| known.contains_key(&ino.into());
         for (&listener, Known { copy, .. }) in known {
             let of = |ino: u32, shutdown: u8, addresses| {
-                let client = Some(ino.into()).filter(|_| ino != 0);
+                let client = (ino != 0).then_some(ino.into());
                 Unaccepted { listener, client, addresses, shutdown: shutdown & 3, ..Unaccepted::default() }
             };
             let (order, clients): (_, Vec<_>) = if let Some(unix) = sockets.unix(listener) {

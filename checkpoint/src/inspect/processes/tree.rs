@@ -378,7 +378,8 @@ fn of_its_own((pid, live_tid): (i32, i32), tid: i32, rules: Rules) -> Option<(&'
 
 /// Names blockers of the threads in an image.
 pub fn image_threads(image: &ProcessImage, rules: Rules, blockers: &mut Vec<Blocker>) {
-    let asks = |filter: &FilterImage| filter.program.chunks_exact(8).any(asks_a_supervisor);
+    let asks =
+        |filter: &FilterImage| filter.program.as_chunks::<8>().0.iter().any(|step| asks_a_supervisor(step));
     if image.seccomp.filters.iter().any(asks) {
         let what = "its seccomp filter asks a supervisor (SECCOMP_RET_USER_NOTIF)".into();
         blockers.push(Blocker { kind: "kernel", what });

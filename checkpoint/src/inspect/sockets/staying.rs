@@ -63,7 +63,7 @@ impl Endpoints {
         let is_usual = is_usual_tcp(copy.as_fd()) || number(libc::SO_PROTOCOL) == Some(libc::IPPROTO_UDP);
         Some(Endpoints {
             socket: Staying { ino, pid, fd, is_of_job: false },
-            kind: Some(kind).filter(|_| is_usual && kind != libc::SOCK_RAW)?,
+            kind: (is_usual && kind != libc::SOCK_RAW).then_some(kind)?,
             local: address::read(&socket::name(copy.as_fd()).ok()?)?,
             remote: socket::peer_name(copy.as_fd()).ok().and_then(|name| address::read(&name)),
             listens: number(libc::SO_ACCEPTCONN) == Some(1),

@@ -70,7 +70,7 @@ impl Digests {
 }
 
 fn pages(addr: u64, bytes: &[u8]) -> impl Iterator<Item = (u64, &[u8])> {
-    (addr..).step_by(PAGE as usize).zip(bytes.chunks_exact(PAGE as usize))
+    (addr..).step_by(PAGE as usize).zip(bytes.as_chunks::<{ PAGE as usize }>().0.iter().map(|page| &page[..]))
 }
 
 #[cfg(test)]

@@ -4,12 +4,12 @@
 use crate::image::{Backing, ContextImage, MmImage, Vma};
 use crate::restore::RestoreError;
 use crate::tracee::Tracee;
-use crate::tracee::aio::{Contents, EVENT_LEN, Event, Ring};
+use crate::tracee::aio::{Contents, EVENT_LEN, Ring};
 use nix::errno::Errno;
 
 /// Fails if the asynchronous I/O contexts of an image contradict its mappings.
 pub fn check(mm: &MmImage) -> Result<(), RestoreError> {
-    let ordered = mm.contexts.windows(2).all(|pair| pair[0].start < pair[1].start);
+    let ordered = mm.contexts.array_windows().all(|[one, next]| one.start < next.start);
     let fit = ordered && mm.contexts.iter().all(|context| ring_of(mm, context).is_some());
     let rings = mm.vmas.iter().filter(|vma| matches!(vma.backing, Backing::Aio { .. }));
     match fit && rings.into_iter().all(|vma| vma.shared && Ring::of(vma).is_some()) {
@@ -43,9 +43,8 @@ pub fn make(tracee: &mut Tracee, mm: &MmImage, vma: &Vma) -> Result<(), RestoreE
     let how = (libc::MREMAP_MAYMOVE | libc::MREMAP_FIXED) as u64;
     let args = [made, length, length, how, vma.start, 0];
     tracee.must(0, "moving an asynchronous I/O context", libc::SYS_mremap, args)?;
-    let events =
-        context.events.chunks_exact(EVENT_LEN).map(|event| Event::try_from(event).expect("its length"));
-    ring.fill(tracee, &Contents { head: context.head, events: events.collect(), in_flight: 0 })?;
+    let events = context.events.as_chunks().0.to_vec();
+    ring.fill(tracee, &Contents { head: context.head, events, in_flight: 0 })?;
     Ok(())
 }
 

@@ -101,7 +101,7 @@ pub fn read(shared: &Shared, addr: u64, buffer: &mut [u8]) -> Result<(), Restore
     if aside == 0 {
         return writer.read(addr, buffer);
     }
-    for (at, page) in (addr..).step_by(PAGE as usize).zip(buffer.chunks_exact_mut(PAGE as usize)) {
+    for (at, page) in (addr..).step_by(PAGE as usize).zip(buffer.as_chunks_mut::<{ PAGE as usize }>().0) {
         let kept = shared.lock().aside.get(&at).map(|kept| page.copy_from_slice(kept));
         if kept.is_none() {
             writer.read(at, page)?;
@@ -453,8 +453,8 @@ impl Prefill {
     }
 
     fn put_aside(&mut self, addr: u64, bytes: &[u8]) -> Result<(), RestoreError> {
-        for (at, page) in (addr..).step_by(PAGE as usize).zip(bytes.chunks_exact(PAGE as usize)) {
-            self.aside.insert(at, page.into());
+        for (at, page) in (addr..).step_by(PAGE as usize).zip(bytes.as_chunks::<{ PAGE as usize }>().0) {
+            self.aside.insert(at, page[..].into());
         }
         match self.aside.len() <= MAX_ASIDE {
             true => Ok(()),

@@ -3,6 +3,7 @@
 //! A setting that this machine does not offer (a NUMA node, a way of speculation) keeps the machine's default, as it
 //! changes only the speed of a process. A setting that changes the process' behaviour must succeed.
 
+use crate::bytes::{u32_at, words};
 use crate::image::process_settings::{MAX_NODE, NODE_WORDS, PolicyImage, ProcessTraits, ThreadTraits};
 use crate::image::{MmImage, ProcessImage};
 use crate::restore::RestoreError;
@@ -85,15 +86,14 @@ pub fn questions() -> [Call; 4] {
 /// The settings of a thread, from the replies to [`questions`]. A setting without an answer gets a value that no thread
 /// has, so that it is set.
 pub fn told(replies: &[Reply]) -> ThreadTraits {
-    let word = |bytes: &[u8]| u64::from_le_bytes(bytes[..8].try_into().expect("eight bytes"));
     let [personality, policy, tsc, memory_failure] = replies else { return ThreadTraits::default() };
     let mut nodes = [0; NODE_WORDS];
-    nodes.iter_mut().zip(policy.answer(1).chunks_exact(8)).for_each(|(to, from)| *to = word(from));
-    let mode = if policy.value == 0 { word(policy.answer(0)) as u32 } else { u32::MAX };
+    nodes.iter_mut().zip(words(policy.answer(1))).for_each(|(to, from)| *to = from);
+    let mode = if policy.value == 0 { u32_at(policy.answer(0), 0) } else { u32::MAX };
     ThreadTraits {
         personality: u32::try_from(personality.value).unwrap_or(u32::MAX),
         policy: PolicyImage { mode, nodes },
-        tsc_faults: tsc.value != 0 || word(tsc.answer(0)) as i32 == libc::PR_TSC_SIGSEGV,
+        tsc_faults: tsc.value != 0 || u32_at(tsc.answer(0), 0) as i32 == libc::PR_TSC_SIGSEGV,
         memory_failure: u8::try_from(memory_failure.value).unwrap_or(u8::MAX),
         ..ThreadTraits::default()
     }

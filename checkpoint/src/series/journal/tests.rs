@@ -170,7 +170,7 @@ fn a_restore_on_its_own_follows_the_generations_once_and_spares_later_work() {
     job.writer = next;
     job.make("second");
     job.make("edited");
-    let later = std::time::SystemTime::now() + Duration::from_secs(60);
+    let later = std::time::SystemTime::now() + Duration::from_mins(1);
     File::open(job.path("edited")).and_then(|file| file.set_modified(later)).expect("set");
     assert_eq!(job.review().err().map(|error| error.kind()), Some(io::ErrorKind::ResourceBusy));
     job.end();

@@ -14,7 +14,7 @@ use std::time::{Duration, Instant};
 const MOST_LOOKS: usize = 16;
 
 /// How much longer a task may take that only waits for a CPU. A niced job on a crowded node gets one every few seconds.
-const CPU_LIMIT: Duration = Duration::from_secs(300);
+const CPU_LIMIT: Duration = Duration::from_mins(5);
 
 pub fn list(pid: i32) -> Result<Vec<i32>, TraceeError> {
     let dir = fs::read_dir(format!("/proc/{pid}/task")).map_err(|e| io_error("listing threads", pid, &e))?;

@@ -117,7 +117,7 @@ fn a_guest_of_another_kernel_goes_home() {
         );
         assert_eq!(image.mm.vmas.iter().filter(|vma| vma.backing == Backing::Vdso).count(), 1);
         // Neither the copy is left, nor the mapping that had kept the place of the vDSO's data.
-        assert!(image.mm.vmas.windows(2).all(|pair| pair[0].end <= pair[1].start));
+        assert!(image.mm.vmas.array_windows().all(|[one, next]| one.end <= next.start));
     });
 }
 

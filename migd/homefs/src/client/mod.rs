@@ -170,7 +170,7 @@ impl HostView {
 
     /// Notes that the guests have got such a signal.
     pub fn signal_is_passed(&self) {
-        let _ = self.streams.signals.fetch_update(SeqCst, SeqCst, |count| count.checked_sub(1));
+        let _ = self.streams.signals.try_update(SeqCst, SeqCst, |count| count.checked_sub(1));
     }
 
     /// Whether a copy of a guest's descriptor can be closed without a request.

@@ -189,7 +189,7 @@ impl HostView {
 mod tests {
     use super::*;
 
-    const FOR_EVER: Duration = Duration::from_secs(3600);
+    const FOR_EVER: Duration = Duration::from_hours(1);
 
     #[test]
     fn a_word_waits_for_a_close_that_another_reader_has() {

@@ -68,7 +68,7 @@ impl Access {
             };
             Some(whole & !(mask << shift) | (new & mask) << shift)
         };
-        let (Ok(whole) | Err(whole)) = word.fetch_update(SeqCst, SeqCst, change);
+        let (Ok(whole) | Err(whole)) = word.try_update(SeqCst, SeqCst, change);
         whole >> shift & mask
     }
 }

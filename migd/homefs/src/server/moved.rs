@@ -198,7 +198,7 @@ impl Moves {
                 if in_place.contains(&(node, works)) {
                     continue;
                 }
-                let removals = Some(&removals).filter(|_| works);
+                let removals = works.then_some(&removals);
                 // An error means that hosts have forgotten the directory, or that it is outside of the root: nobody has
                 // to look.
                 match look_at(shared, node, moves, removals, &mut told, &mut confirmed) {

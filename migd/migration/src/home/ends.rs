@@ -15,7 +15,7 @@ use wire::session::ToHome;
 /// The end of a killed guest is awaited until its host has sent nothing for so long, and so long in all if it may have mapped files.
 const LAST_PAGES_PAUSE: Duration = Duration::from_secs(2);
 
-const LAST_PAGES_LIMIT: Duration = Duration::from_secs(60);
+const LAST_PAGES_LIMIT: Duration = Duration::from_mins(1);
 
 impl Home {
     /// Ends the deputy of a guest that has ended, in the same way.

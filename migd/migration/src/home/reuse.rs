@@ -34,7 +34,7 @@ use wire::session::ToHost;
 const VACANT_FOR: Duration = Duration::from_secs(3);
 
 /// Age from which a sandbox takes no further program: its clocks drift from home's.
-const OLDEST: Duration = Duration::from_secs(60);
+const OLDEST: Duration = Duration::from_mins(1);
 
 /// How long a daemon that has renamed the socket may take for its order.
 const ORDER_LIMIT: Duration = Duration::from_secs(10);

@@ -41,7 +41,7 @@ pub const SILENCE_LIMIT: Duration = Duration::from_secs(12);
 pub const FENCE_LIMIT: Duration = Duration::from_secs(2);
 
 /// How long home may take between its steps of a move.
-const STEP_LIMIT: Duration = Duration::from_secs(60);
+const STEP_LIMIT: Duration = Duration::from_mins(1);
 
 /// The descriptor at which a host shepherd finds the connection of its session.
 pub const SESSION_FD: i32 = 4;

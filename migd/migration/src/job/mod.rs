@@ -269,4 +269,4 @@ pub fn no_view() -> MoveError {
 pub const SILENCE_LIMIT: Duration = Duration::from_secs(15);
 
 /// The limit of a move that no daemon has ordered, and of a restart. The job cannot go on without it, whatever its size.
-pub const UNORDERED: Duration = Duration::from_secs(6 * 3600);
+pub const UNORDERED: Duration = Duration::from_hours(6);

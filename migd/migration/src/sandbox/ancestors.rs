@@ -97,7 +97,7 @@ impl Ancestors {
             read => read.unwrap_or(0),
         };
         let (words, _) = bytes[..length].as_chunks::<4>();
-        let ends = words.chunks_exact(2);
+        let ends = words.as_chunks::<2>().0.iter();
         Some(ends.map(|pair| (i32::from_le_bytes(pair[0]), i32::from_le_bytes(pair[1]))).collect())
     }
 

@@ -25,7 +25,7 @@ use wire::sandbox::{Blocks, ProcessIds, SandboxEvent, Setup};
 const START_LIMIT: Duration = Duration::from_secs(30);
 
 /// How long starting the leader may take: each of its files is opened at home.
-const SPAWN_LIMIT: Duration = Duration::from_secs(60);
+const SPAWN_LIMIT: Duration = Duration::from_mins(1);
 
 /// How long the sandbox may take to end before it is killed, and then as long again to be gone.
 const END_LIMIT: Duration = Duration::from_secs(3);

@@ -136,8 +136,8 @@ fn run(program: &[Instruction], arch: u32, nr: i64, ip: u64, args: [u64; 6]) -> 
     data[..4].copy_from_slice(&(nr as u32).to_le_bytes());
     data[4..8].copy_from_slice(&arch.to_le_bytes());
     data[8..16].copy_from_slice(&ip.to_le_bytes());
-    for (slot, arg) in data[16..].chunks_exact_mut(8).zip(args) {
-        slot.copy_from_slice(&arg.to_le_bytes());
+    for (slot, arg) in data[16..].as_chunks_mut::<8>().0.iter_mut().zip(args) {
+        *slot = arg.to_le_bytes();
     }
     let (mut at, mut acc) = (0usize, 0u32);
     loop {

@@ -31,7 +31,7 @@ const HANDLER_STACK: u64 = 16 << 10;
 const PAGE: u64 = 4096;
 
 /// How long a caller may wait for a CPU before it comes to rest in its call.
-const REST_LIMIT: Duration = Duration::from_secs(60);
+const REST_LIMIT: Duration = Duration::from_mins(1);
 
 /// The registers in a handler's frame, up to the segments.
 type Registers = [[u8; 8]; libc::REG_CSGSFS as usize + 1];

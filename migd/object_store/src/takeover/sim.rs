@@ -15,8 +15,8 @@ use std::time::Duration;
 
 const LEASE: Duration = Duration::from_secs(20);
 const NODES: usize = 4;
-const FAULTS_UNTIL: Duration = Duration::from_secs(300);
-const END: Duration = Duration::from_secs(600);
+const FAULTS_UNTIL: Duration = Duration::from_mins(5);
+const END: Duration = Duration::from_mins(10);
 
 #[derive(Clone, Copy, PartialEq)]
 enum Flaw {

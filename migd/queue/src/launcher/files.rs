@@ -14,7 +14,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 /// How long an image stays that nobody resumes.
-const KEPT_FOR: Duration = Duration::from_secs(30 * 86_400);
+const KEPT_FOR: Duration = Duration::from_hours(720);
 /// The most bytes of `migckpt`'s reasons that are passed on.
 const MOST_TOLD: u64 = 1000;
 

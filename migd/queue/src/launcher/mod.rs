@@ -49,7 +49,7 @@ const STEP_WAITS: Duration = Duration::from_secs(5);
 /// How soon the daemon tells of a process that was lost.
 const LOSS_IS_TOLD: Duration = Duration::from_secs(5);
 /// How long an account that was found is not looked up again.
-const ACCOUNT_KEPT: Duration = Duration::from_secs(60);
+const ACCOUNT_KEPT: Duration = Duration::from_mins(1);
 
 /// `migd queue launcher`.
 #[derive(Debug, Clone, clap::Args)]

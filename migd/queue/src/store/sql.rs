@@ -2,7 +2,7 @@
 
 use anyhow::{Context, Result};
 use postgres::types::{ToSql, Type};
-use rusqlite::types::{ToSqlOutput, ValueRef};
+use rusqlite::types::{Assign, ValueRef};
 use std::collections::HashMap;
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::PathBuf;
@@ -35,11 +35,11 @@ pub enum Sql {
 }
 
 impl rusqlite::ToSql for Value<'_> {
-    fn to_sql(&self) -> rusqlite::Result<ToSqlOutput<'_>> {
-        Ok(match *self {
-            Value::Number(number) => number.into(),
-            Value::Text(text) => text.into(),
-        })
+    fn to_sql(&self, parameter: Assign) -> rusqlite::Result<()> {
+        match *self {
+            Value::Number(number) => parameter.assign_int(number),
+            Value::Text(text) => rusqlite::ToSql::to_sql(text, parameter),
+        }
     }
 }
 

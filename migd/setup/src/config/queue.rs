@@ -32,7 +32,7 @@ impl Default for QueueSettings {
         QueueSettings {
             node: None,
             database: None,
-            node_timeout: Duration::from_secs(120),
+            node_timeout: Duration::from_mins(2),
             kill_wait: Duration::from_secs(30),
             resources: BTreeMap::new(),
             default: None,

@@ -85,8 +85,8 @@ mod tests {
         let (ours, theirs) = (key("ours"), key("theirs"));
         let dial = |address| dial(address, ours.client_config().expect("config"));
         dial(member(&ours)).expect("a member");
-        assert!(matches!(dial(member(&theirs)), Err(Unreached::Stranger(_))));
+        std::assert_matches!(dial(member(&theirs)), Err(Unreached::Stranger(_)));
         let nobody = "127.0.0.1:0".parse().expect("an address at which nobody can listen");
-        assert!(matches!(dial(nobody), Err(Unreached::Silent(_))));
+        std::assert_matches!(dial(nobody), Err(Unreached::Silent(_)));
     }
 }

@@ -35,7 +35,7 @@ const FETCH_EVERY: Duration = Duration::from_millis(200);
 const UNMEASURED: Duration = Duration::from_secs(2);
 /// How long the balancer leaves a program alone that was placed, and a parent that was brought home.
 const SETTLES: Duration = Duration::from_secs(5);
-const PARENT_SETTLES: Duration = Duration::from_secs(60);
+const PARENT_SETTLES: Duration = Duration::from_mins(1);
 /// Memory from which on a program runs while it is moved, bytes. A smaller one goes at once: a compiler changes its memory faster
 /// than it could be followed, and others use its CPU meanwhile.
 const LARGE: u64 = 256 << 20;

@@ -21,7 +21,7 @@ const HOLDS: Duration = Duration::from_secs(1);
 /// How long a directory service may take to tell a name.
 const LOOKUP_LIMIT: Duration = Duration::from_secs(3);
 /// How long a home may take to fetch a guest.
-const FETCH_LIMIT: Duration = Duration::from_secs(600);
+const FETCH_LIMIT: Duration = Duration::from_mins(10);
 
 /// Whose a user number is on this node.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -18,7 +18,7 @@ const STAYED_MS: u64 = 3000;
 /// A program is forgotten if no run ends within this time and twice the life of the last one.
 const PATIENCE: Duration = Duration::from_secs(5);
 /// How long a program is kept out after one of its runs could not leave by itself. Its family may be able to.
-const BARRED: Duration = Duration::from_secs(60);
+const BARRED: Duration = Duration::from_mins(1);
 /// The most ends that are judged at one look. Each is compared with all other processes.
 const MOST_JUDGED: usize = 64;
 

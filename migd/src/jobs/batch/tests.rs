@@ -86,7 +86,7 @@ fn programs_one_after_the_other_are_a_batch_if_their_script_needs_a_crowded_home
     let found = |change, is_crowded| batch(&under(Terms { is_crowded, ..TERMS }, &[11], change));
     fn calls_others(one: &mut Process) {
         has_called_once(one);
-        one.holds.stay_for(Duration::from_secs(600));
+        one.holds.stay_for(Duration::from_mins(10));
     }
     fn has_called_once(one: &mut Process) {
         if one.kept.pid == 10 {

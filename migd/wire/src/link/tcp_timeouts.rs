@@ -15,7 +15,7 @@ const TCP_RTO_MAX_MS: i32 = 44;
 const REPEAT_WITHIN: Duration = Duration::from_secs(1);
 
 /// How long sent data may go without an acknowledgement before the connection ends.
-const UNACKNOWLEDGED_LIMIT: Duration = Duration::from_secs(3600);
+const UNACKNOWLEDGED_LIMIT: Duration = Duration::from_hours(1);
 
 /// Sets a connection to outlast a cut. Settings that the daemon has made for its own connections are undone.
 pub fn endure(connection: BorrowedFd<'_>) {

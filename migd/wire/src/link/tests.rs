@@ -101,7 +101,7 @@ fn a_stream_that_says_nothing_for_long_goes_on_as_long_as_its_pulse() {
     let (source, target) = pair(collector().0, Box::new(Frames(Arc::clone(&queue))));
     let limit = Duration::from_millis(1500);
     let mut reader = ImageReader::new(target.clone(), Arc::clone(&queue), 7, limit);
-    let mut stale = ImageReader::new(target, Arc::clone(&queue), 6, Duration::from_secs(60));
+    let mut stale = ImageReader::new(target, Arc::clone(&queue), 6, Duration::from_mins(1));
     let reading = std::thread::spawn(move || {
         let mut got = [0; 2];
         let read = reader.read_exact(&mut got);
@@ -285,7 +285,7 @@ fn no_frame_is_lost_or_comes_twice_when_connections_fall_silent() {
         Ok(dialled)
     }));
     for link in [home.clone(), host] {
-        link.set_patience(Duration::from_secs(120));
+        link.set_patience(Duration::from_mins(2));
         let frame = |number: u32| number.to_le_bytes().repeat(1 + number as usize * 7);
         std::thread::spawn(move || {
             (0..FRAMES).try_for_each(|number| link.send(Channel::Home, frame(number)))

@@ -82,7 +82,7 @@ fn question(page_stream: &mut TlsStream) -> io::Result<Option<(i32, Vec<u64>)>> 
     }
     let mut asked = vec![0; count * 8];
     page_stream.read_exact(&mut asked)?;
-    let pages = asked.chunks_exact(8).map(|page| u64::from_le_bytes(page.try_into().expect("eight bytes")));
+    let pages = asked.as_chunks().0.iter().copied().map(u64::from_le_bytes);
     Ok(Some((pid, pages.collect())))
 }
 

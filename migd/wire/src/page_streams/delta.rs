@@ -132,7 +132,7 @@ impl Changed {
     /// Writes the blocks that the target lacks of the page.
     pub fn write(self, page: &[u8], out: &mut Vec<u8>) {
         out.extend_from_slice(&(self.check | u64::from(self.blocks)).to_le_bytes());
-        for (_, block) in self.blocks_of(page.chunks_exact(BLOCK)) {
+        for (_, block) in self.blocks_of(page.as_chunks::<BLOCK>().0.iter()) {
             out.extend_from_slice(block);
         }
     }
@@ -161,8 +161,8 @@ fn cut_off() -> io::Error {
 /// Puts changed blocks into a page that was there. Returns how many of the bytes were for this page.
 pub fn apply(page: &mut [u8], came: &[u8]) -> io::Result<usize> {
     let changed = Changed::read(came).ok_or_else(cut_off)?;
-    let mut blocks = came[HEAD..].chunks_exact(BLOCK);
-    for (_, to) in changed.blocks_of(page.chunks_exact_mut(BLOCK)) {
+    let mut blocks = came[HEAD..].as_chunks::<BLOCK>().0.iter();
+    for (_, to) in changed.blocks_of(page.as_chunks_mut::<BLOCK>().0.iter_mut()) {
         to.copy_from_slice(blocks.next().ok_or_else(cut_off)?);
     }
     match check(page) == changed.check {

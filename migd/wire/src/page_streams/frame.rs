@@ -303,8 +303,11 @@ fn like(alike: &mut Vec<u8>, contents: &[u8], page: &[u8]) -> What {
 /// A number that is the same for pages that are alike, made of a word in each 512 bytes.
 fn mark(page: &[u8]) -> u8 {
     let word = |part: &[u8]| u64::from_le_bytes(part[248..256].try_into().expect("eight"));
-    let mixed =
-        page.chunks_exact(512).fold(0u64, |sum, part| (sum ^ word(part)).wrapping_mul(0x9e37_79b9_7f4a_7c15));
+    let mixed = page
+        .as_chunks::<512>()
+        .0
+        .iter()
+        .fold(0u64, |sum, part| (sum ^ word(part)).wrapping_mul(0x9e37_79b9_7f4a_7c15));
     (mixed >> 56) as u8
 }
 
@@ -377,7 +380,7 @@ impl Reader {
         self.wire_bytes += (HEADER + ranges.len() + sent) as u64;
         self.pages.round = round;
         self.pages.ranges.clear();
-        self.pages.ranges.extend(ranges.chunks_exact(RANGE).map(range));
+        self.pages.ranges.extend(ranges.as_chunks::<RANGE>().0.iter().map(|bytes| range(bytes)));
         let own = |range: &&Range| range.what == What::Contents;
         let told = self.pages.ranges.iter().filter(own).map(Range::len).sum::<usize>();
         if told != length - parts || self.pages.ranges.iter().any(|range| !range.is_possible(told, parts)) {
@@ -543,7 +546,7 @@ mod tests {
         let filled = |page: usize| [0, 1, 2, 1, 0, 3, 3, 4][page % 8] * (page < 40) as u8;
         let mut buffer: Vec<u8> = (0..CONTENTS).map(|at| filled(at / PAGE)).collect();
         let (mut taken, mut pushed) = (Pages::default(), Pages::default());
-        for (at, page) in (0x40000..).step_by(PAGE).zip(buffer.chunks_exact(PAGE)) {
+        for (at, page) in (0x40000..).step_by(PAGE).zip(buffer.as_chunks::<PAGE>().0) {
             pushed.push(7, at, page);
         }
         for _ in 0..2 {

@@ -18,7 +18,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 /// How long mappings may take to be made when pages for them have come already.
-const MAPPING_LIMIT: Duration = Duration::from_secs(60);
+const MAPPING_LIMIT: Duration = Duration::from_mins(1);
 
 /// How many frames of one page stream are taken while mappings are made: 8 MiB.
 const EARLY: usize = 32;
@@ -81,7 +81,7 @@ impl Place {
                 came.skip_changes((length / PAGE) as u32)?;
                 continue;
             }
-            pages.chunks_exact_mut(PAGE).try_for_each(|page| came.change(page))?;
+            pages.as_chunks_mut::<PAGE>().0.iter_mut().try_for_each(|page| came.change(page))?;
             self.data(at, pages)?;
         }
         Ok(())
@@ -114,7 +114,7 @@ impl Place {
                 self.data(at, pages)?;
                 continue;
             }
-            for (at, page) in (at..).step_by(PAGE).zip(pages.chunks_exact_mut(PAGE)) {
+            for (at, page) in (at..).step_by(PAGE).zip(pages.as_chunks_mut::<PAGE>().0) {
                 match prefill::read(other, at, page) {
                     Ok(()) => self.data(at, page)?,
                     Err(RestoreError::Unfit(_)) => self.zero(at, PAGE as u64)?,

@@ -103,7 +103,7 @@ pub const PAGE: usize = 4096;
 /// Whether all bytes are zero. Most pages that are not differ in the first bytes.
 pub fn is_zero(page: &[u8]) -> bool {
     page[..64].iter().all(|&byte| byte == 0)
-        && page.chunks_exact(8).all(|word| u64::from_ne_bytes(word.try_into().expect("eight")) == 0)
+        && page.as_chunks().0.iter().all(|&word| u64::from_ne_bytes(word) == 0)
 }
 
 #[cfg(test)]

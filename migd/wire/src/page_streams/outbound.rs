@@ -165,7 +165,7 @@ impl Outbound {
             bytes => bytes,
         };
         let mut changed = changed.into_iter();
-        for (at, page) in (addr..).step_by(PAGE).zip(bytes.chunks_exact(PAGE)) {
+        for (at, page) in (addr..).step_by(PAGE).zip(bytes.as_chunks::<PAGE>().0) {
             let page_stream = self.page_stream_of(at);
             if self.pages[page_stream].is_full() {
                 self.hand_over(page_stream, attend)?;
@@ -207,7 +207,7 @@ impl Outbound {
             sent.forget(pid, addr, addr + bytes.len() as u64);
             return Vec::new();
         }
-        let pages = (addr..).step_by(PAGE).zip(bytes.chunks_exact(PAGE));
+        let pages = (addr..).step_by(PAGE).zip(bytes.as_chunks::<PAGE>().0);
         pages.map(|(at, page)| sent.note(pid, at, page)).collect()
     }
 

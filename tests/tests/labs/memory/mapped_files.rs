@@ -273,7 +273,7 @@ print(count, flush=True)
 ";
 
 fn words(bytes: &[u8]) -> Vec<u64> {
-    bytes.chunks_exact(8).map(|word| u64::from_le_bytes(word.try_into().expect("eight bytes"))).collect()
+    bytes.as_chunks().0.iter().copied().map(u64::from_le_bytes).collect()
 }
 
 /// Checks that the file has only words that were written to their places, and none older than before.

@@ -145,7 +145,7 @@ impl Cluster {
     pub fn await_up(&self, node: usize) -> Result<()> {
         let is_up = |one: &api::NodeInfo| one.name == self.name(node) && one.state == "up";
         let look = || daemon::snapshot(self.inits[0]).ok()?.nodes.iter().any(is_up).then_some(());
-        crate::wait::until(Duration::from_secs(60), 100, look)
+        crate::wait::until(Duration::from_mins(1), 100, look)
             .with_context(|| format!("{} does not come up", self.name(node)))
     }
 

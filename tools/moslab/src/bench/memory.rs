@@ -137,7 +137,7 @@ pub struct Share<'a> {
 impl<'a> Share<'a> {
     /// Takes whole pages and fills them.
     pub fn new(pages: &'a mut [u8], kind: Kind, seed: u64) -> Share<'a> {
-        for (number, page) in pages.chunks_exact_mut(PAGE).enumerate() {
+        for (number, page) in pages.as_chunks_mut::<PAGE>().0.iter_mut().enumerate() {
             fill_page(page, kind, seed, number as u64);
         }
         let step = spread(pages.len() / PAGE);
@@ -166,12 +166,12 @@ impl<'a> Share<'a> {
     pub fn wrong_page(&self) -> Option<u64> {
         let mut expected = [0; PAGE];
         let last = self.last_writes();
-        self.pages.chunks_exact(PAGE).zip(last).enumerate().find_map(|(number, (page, written))| {
+        self.pages.as_chunks::<PAGE>().0.iter().zip(last).enumerate().find_map(|(number, (page, written))| {
             fill_page(&mut expected, self.kind, self.seed, number as u64);
             if written > 0 {
                 expected[..8].copy_from_slice(&mark(self.seed, written));
             }
-            (page != expected).then_some(number as u64)
+            (*page != expected).then_some(number as u64)
         })
     }
 

@@ -18,7 +18,7 @@ const CHUNK: usize = 1 << 20;
 /// Largest copy, bytes: all of it is in memory, twice.
 const MAX_BYTES: u64 = 64 << 30;
 /// Limit of the wait for the other side.
-const PATIENCE: Duration = Duration::from_secs(120);
+const PATIENCE: Duration = Duration::from_mins(2);
 
 /// `moslab __raw-send ADDRESS BYTES KIND`
 #[derive(Debug, clap::Args)]

@@ -55,8 +55,7 @@ impl Measure {
 
     /// Adds a row without figures.
     pub fn row(&mut self, name: impl Into<String>) -> &mut Row {
-        self.rows.push(Row::new(name));
-        self.rows.last_mut().expect("it was just added")
+        self.rows.push_mut(Row::new(name))
     }
 
     /// Adds a goal: the value is to be at most `wanted`.

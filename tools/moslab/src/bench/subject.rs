@@ -13,7 +13,7 @@ use std::process::{Child, ExitStatus};
 use std::time::Duration;
 
 /// Time that a victim may take to fill its memory, to change some of it, or to check all of it.
-const PATIENCE: Duration = Duration::from_secs(120);
+const PATIENCE: Duration = Duration::from_mins(2);
 /// Interval at which a quiet victim wakes up, µs.
 const QUIET_TICK_US: u64 = 10_000;
 /// Interval at which a victim reads its clock, µs.

@@ -134,9 +134,9 @@ impl Demo {
         self.story.tell("starting the jobs with mosrun");
         let running =
             lines.iter().map(|line| self.spawn(&line.moved(), false)).collect::<Result<Vec<Child>>>()?;
-        let deadline = Instant::now() + Duration::from_secs(240).max(plain * 8);
+        let deadline = Instant::now() + Duration::from_mins(4).max(plain * 8);
         self.await_seen(&watch, lines, Duration::from_secs(10).max(plain / 4));
-        self.await_spread(&watch, Duration::from_secs(60).max(plain * 2));
+        self.await_spread(&watch, Duration::from_mins(1).max(plain * 2));
         self.move_by_hand(&watch);
         let pinned_on = self.pin();
         self.travel(&watch);

@@ -83,7 +83,7 @@ fn the_chosen_process_is_moved_pinned_and_explained() {
     press(&mut monitor, KeyCode::Down);
     let home = asked(press(&mut monitor, KeyCode::Char('H')));
     assert_eq!((&home["what"], &home["to"], &home["no_wait"]), (&"43".into(), &"home".into(), &true.into()));
-    assert!(matches!(press(&mut monitor, KeyCode::Char('M')), Effect::Draw));
+    std::assert_matches!(press(&mut monitor, KeyCode::Char('M')), Effect::Draw);
     types(&mut monitor, "node2x");
     press(&mut monitor, KeyCode::Backspace);
     assert_eq!(asked(press(&mut monitor, KeyCode::Enter))["to"], "node2");
@@ -115,8 +115,8 @@ fn a_signal_goes_to_the_process_or_its_job_and_only_when_confirmed() {
     assert_eq!((&one["what"], &one["signal"]), (&"42".into(), &15.into()));
     let job = asked(send("Jstop", KeyCode::Enter));
     assert_eq!((&job["what"], &job["signal"]), (&"job:work".into(), &19.into()));
-    assert!(matches!(send("Kkill", KeyCode::Esc), Effect::Draw));
-    assert!(matches!(send("Kdie", KeyCode::Enter), Effect::Draw));
+    std::assert_matches!(send("Kkill", KeyCode::Esc), Effect::Draw);
+    std::assert_matches!(send("Kdie", KeyCode::Enter), Effect::Draw);
     assert!(monitor.message.contains("no signal"), "{}", monitor.message);
 }
 
@@ -135,7 +135,7 @@ fn the_choice_stays_on_its_process_while_rows_move() {
     next.processes.clear();
     monitor.heard(next);
     assert!(monitor.process().is_none());
-    assert!(matches!(press(&mut monitor, KeyCode::Char('H')), Effect::Draw));
+    std::assert_matches!(press(&mut monitor, KeyCode::Char('H')), Effect::Draw);
     for key in [KeyCode::Up, KeyCode::Down, KeyCode::PageDown, KeyCode::Home, KeyCode::End] {
         press(&mut monitor, key);
     }
@@ -156,10 +156,10 @@ fn filters_as_it_is_typed() {
 #[test]
 fn keys_of_the_end() {
     let mut monitor = Monitor::new(cluster());
-    assert!(matches!(press(&mut monitor, KeyCode::Char('q')), Effect::Quit));
+    std::assert_matches!(press(&mut monitor, KeyCode::Char('q')), Effect::Quit);
     let ctrl = |letter| KeyEvent::new(KeyCode::Char(letter), KeyModifiers::CONTROL);
-    assert!(matches!(monitor.key(ctrl('c')), Effect::Quit));
-    assert!(matches!(monitor.key(ctrl('z')), Effect::Suspend));
+    std::assert_matches!(monitor.key(ctrl('c')), Effect::Quit);
+    std::assert_matches!(monitor.key(ctrl('z')), Effect::Suspend);
     press(&mut monitor, KeyCode::Char('/'));
     assert!(matches!(press(&mut monitor, KeyCode::Char('q')), Effect::Draw), "typed, not meant");
     assert!(matches!(monitor.key(ctrl('c')), Effect::Quit), "even while typing");
@@ -192,7 +192,7 @@ fn answers_are_told() {
         blockers: blockers.clone(),
     };
     monitor.answered("moving 42", Err(refused));
-    assert!(matches!(&monitor.popup, Some(Popup::Text(_, lines)) if lines[0].contains("fd 5: TCP")));
+    std::assert_matches!(&monitor.popup, Some(Popup::Text(_, lines)) if lines[0].contains("fd 5: TCP"));
     let found = Explanation {
         pid: 42,
         pids: vec![42],
@@ -204,7 +204,7 @@ fn answers_are_told() {
         predicted_freeze_ms: 1,
     };
     monitor.answered("what moving 42 would take", Ok(Response::Explain(found)));
-    assert!(matches!(&monitor.popup, Some(Popup::Text(_, lines)) if lines[0].contains("cannot move")));
+    std::assert_matches!(&monitor.popup, Some(Popup::Text(_, lines)) if lines[0].contains("cannot move"));
     monitor.answered("pinning 42", Ok(Response::Done));
     assert_eq!(monitor.message, "pinning 42: done");
 }

@@ -137,7 +137,7 @@ pub fn on(common: &Common, action: Action, targets: &[Target]) -> Ending {
             }
             Outcome::Refused(error) => error,
         };
-        output::fail("mosq", &error);
+        output::report("mosq", &error);
         status = status.max(error.kind.exit_code() as u8);
     }
     if !common.json {

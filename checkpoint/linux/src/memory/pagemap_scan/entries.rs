@@ -44,8 +44,8 @@ pub(crate) fn regions(
         pagemap
             .read_exact_at(bytes, at / PAGE * 8)
             .map_err(|error| error.raw_os_error().map_or(Errno::EIO, Errno::from_raw))?;
-        for (page, word) in bytes.chunks_exact(8).enumerate() {
-            let entry = u64::from_le_bytes(word.try_into().expect("eight bytes"));
+        for (page, &word) in bytes.as_chunks().0.iter().enumerate() {
+            let entry = u64::from_le_bytes(word);
             let from = at + page as u64 * PAGE;
             let categories = categories(from, entry);
             if categories & (IS_PRESENT | IS_SWAPPED) == 0 {

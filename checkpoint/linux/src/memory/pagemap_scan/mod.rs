@@ -447,7 +447,7 @@ mod tests {
         }
         let mut scanner = Scanner::open(std::process::id() as i32).expect("pagemap");
         let found = scanner.look(first, first + 2 * REGIONS * PAGE, false).expect("scans");
-        assert!(found.windows(2).all(|pair| pair[0].end <= pair[1].start), "{} regions", found.len());
+        assert!(found.array_windows().all(|[one, next]| one.end <= next.start), "{} regions", found.len());
         assert!(starts.iter().all(|at| found.iter().any(|region| (region.start..region.end).contains(at))));
     }
 

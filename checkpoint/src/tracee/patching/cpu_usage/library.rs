@@ -47,7 +47,7 @@ impl<'a> Library<'a> {
         let count = usize::from(u16::from_le_bytes([header[56], header[57]])).min(MOST);
         let mut headers = vec![0; count * 56];
         tracee.read_mem(base.checked_add(u64_at(&header, 32))?, &mut headers).ok()?;
-        for header in headers.chunks_exact(56) {
+        for header in headers.as_chunks::<56>().0 {
             // Elf64_Phdr: type, flags, offset, address, physical address, size in the file, size in memory.
             let start = base.checked_add(u64_at(header, 16))?;
             match u32_at(header, 0) {
@@ -74,9 +74,11 @@ impl<'a> Library<'a> {
     fn table(&self, tag: u64) -> Option<u64> {
         let entries: [u8; 16 * MOST / 2] = self.read(self.dynamic)?;
         let entry = entries
-            .chunks_exact(16)
-            .take_while(|entry| u64_at(entry, 0) != 0)
-            .find(|entry| u64_at(entry, 0) == tag)?;
+            .as_chunks::<16>()
+            .0
+            .iter()
+            .take_while(|&entry| u64_at(entry, 0) != 0)
+            .find(|&entry| u64_at(entry, 0) == tag)?;
         let address = u64_at(entry, 8);
         if address < self.base { self.base.checked_add(address) } else { Some(address) }
     }

@@ -120,7 +120,7 @@ impl UsageOffsets {
         if u32_at(bytes, NUMBERS + 4) as i32 != pid {
             return UsageOffsets { generation, ..UsageOffsets::default() };
         }
-        let entries = bytes[TABLE..].chunks_exact(ENTRY);
+        let entries = bytes[TABLE..].as_chunks::<ENTRY>().0.iter();
         let children = entries.map(|entry| (u32_at(entry, 0) as i32, [u32_at(entry, 4), u32_at(entry, 8)]));
         UsageOffsets {
             generation,
@@ -134,7 +134,9 @@ impl UsageOffsets {
         bytes[NUMBERS..CODE_AT]
             .copy_from_slice(&[numbers, self.usage.map(u64::to_le_bytes).concat()].concat());
         bytes[TABLE..].fill(0);
-        for (entry, &(pid, [user, system])) in bytes[TABLE..].chunks_exact_mut(ENTRY).zip(&self.children) {
+        for (entry, &(pid, [user, system])) in
+            bytes[TABLE..].as_chunks_mut::<ENTRY>().0.iter_mut().zip(&self.children)
+        {
             entry.copy_from_slice(&[pid as u32, user, system].map(u32::to_le_bytes).concat());
         }
     }

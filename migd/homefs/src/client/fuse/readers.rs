@@ -82,7 +82,7 @@ fn run(view: &Arc<HostView>) {
             None => tracing::error!(length, "a request of the kernel's has a bad length"),
         }
         let one_more = |free| (free < MOST_FREE).then_some(free + 1);
-        if readers.free.fetch_update(Ordering::SeqCst, Ordering::SeqCst, one_more).is_err() {
+        if readers.free.try_update(Ordering::SeqCst, Ordering::SeqCst, one_more).is_err() {
             break;
         }
         readers.pinning.await_turn(tid);

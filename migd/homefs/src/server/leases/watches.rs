@@ -118,7 +118,7 @@ pub struct Watches {
     events: Events,
     by_node: LruCache<u64, Watch>,
     /// A file has one watch, and a node for each mount that leads to it.
-    by_descriptor: HashMap<i32, SmallVec<[u64; 2]>>,
+    by_descriptor: HashMap<i32, SmallVec<u64, 2>>,
     limit: WatchLimit,
 }
 
@@ -214,7 +214,7 @@ impl Watches {
         }
     }
 
-    pub fn nodes_of(&self, event: &Event) -> SmallVec<[u64; 2]> {
+    pub fn nodes_of(&self, event: &Event) -> SmallVec<u64, 2> {
         self.by_descriptor.get(&event.descriptor).cloned().unwrap_or_default()
     }
 

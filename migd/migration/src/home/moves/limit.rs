@@ -61,11 +61,11 @@ mod tests {
     #[test]
     fn what_is_committed_is_not_called_off() {
         let called_off = CalledOff::default();
-        let mut limit = Limit::new(7, Duration::from_secs(60), &called_off);
+        let mut limit = Limit::new(7, Duration::from_mins(1), &called_off);
         called_off.add(6);
         assert!(limit.check().is_ok(), "another move was meant");
         called_off.add(7);
-        assert!(matches!(limit.check(), Err(MoveError::CalledOff)));
+        std::assert_matches!(limit.check(), Err(MoveError::CalledOff));
         limit.is_committed = true;
         assert!(limit.check().is_ok());
     }

@@ -22,7 +22,7 @@ use wire::session::{StepKind, ToHost};
 
 /// How long the image of a frozen guest may take between two hosts. Mostly the user's own limit for the move
 /// ends it earlier.
-const COPY_LIMIT: Duration = Duration::from_secs(3600);
+const COPY_LIMIT: Duration = Duration::from_hours(1);
 
 pub fn move_over(
     home: &mut Home,

@@ -289,8 +289,11 @@ fn name_relations(host: &Host, pid: i32, image: &mut ProcessImage) {
 fn copy_of_vdso(image: &ProcessImage) -> Option<u64> {
     const AT_SYSINFO_EHDR: u64 = 33;
     let (words, _) = image.mm.auxv.as_chunks::<8>();
-    let mut pairs =
-        words.chunks_exact(2).map(|pair| (u64::from_ne_bytes(pair[0]), u64::from_ne_bytes(pair[1])));
+    let mut pairs = words
+        .as_chunks::<2>()
+        .0
+        .iter()
+        .map(|pair| (u64::from_ne_bytes(pair[0]), u64::from_ne_bytes(pair[1])));
     let (_, at) = pairs.find(|(kind, _)| *kind == AT_SYSINFO_EHDR)?;
     let is_this_kernels = |vma: &Vma| vma.start == at && vma.backing == Backing::Vdso;
     (!image.mm.vmas.iter().any(is_this_kernels)).then_some(at)

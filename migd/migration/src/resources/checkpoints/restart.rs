@@ -23,7 +23,7 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 use wire::control::HomeEvent;
 
 /// How long the job's PIDs may take to be free. A stranger that has taken one is mostly a short program or a thread of a pool.
-const END_LIMIT: Duration = Duration::from_secs(60);
+const END_LIMIT: Duration = Duration::from_mins(1);
 
 /// A job whose files are as they were at its checkpoint.
 pub struct Restart {

@@ -27,7 +27,7 @@ use wire::link::ImageReader;
 use wire::session::{CheckpointWish, StepKind};
 
 /// How long a host may send nothing of a checkpoint.
-const STALL_LIMIT: Duration = Duration::from_secs(60);
+const STALL_LIMIT: Duration = Duration::from_mins(1);
 
 const BUFFER: usize = 256 << 10;
 

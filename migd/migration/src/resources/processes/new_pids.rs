@@ -162,6 +162,6 @@ mod tests {
         }
         let mut blocks: Vec<&Range<i32>> = jobs.iter().flat_map(|job| &job.blocks).collect();
         blocks.sort_by_key(|block| block.start);
-        assert!(blocks.len() == 86 && blocks.windows(2).all(|pair| pair[0].end <= pair[1].start));
+        assert!(blocks.len() == 86 && blocks.array_windows().all(|[one, next]| one.end <= next.start));
     }
 }

@@ -174,7 +174,7 @@ impl Left {
         };
         let mut bytes = vec![0; (end - addr) as usize];
         self.read(pid, addr, &mut bytes)?;
-        let each = (addr..).step_by(PAGE as usize).zip(bytes.chunks_exact(PAGE as usize));
+        let each = (addr..).step_by(PAGE as usize).zip(bytes.as_chunks::<{ PAGE as usize }>().0);
         each.for_each(|(at, page)| pages.push(pid, at, page));
         Ok(())
     }

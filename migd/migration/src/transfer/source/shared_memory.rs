@@ -212,7 +212,7 @@ impl Sent {
             while let Some(&(start, end)) = parts.get(next.fetch_add(1, Ordering::Relaxed)) {
                 let bytes = &mut buffer[..(end - start) as usize];
                 read_pages(file, bytes, start)?;
-                for (page, at) in bytes.chunks_exact(PAGE).zip((start..).step_by(PAGE)) {
+                for (page, at) in bytes.as_chunks::<PAGE>().0.iter().zip((start..).step_by(PAGE)) {
                     if self.digests.get(at as usize / PAGE) != Some(&digest(page, secret)) {
                         found.push((at, at + PAGE as u64));
                     }
@@ -246,7 +246,7 @@ fn read_pages(file: &File, mut bytes: &mut [u8], mut at: u64) -> io::Result<()> 
 /// Notes the digests of pages. Returns the ranges whose pages have another digest than before.
 fn changed(bytes: &[u8], digests: &mut [u64], secret: &[u8]) -> Vec<(usize, usize)> {
     let mut out: Vec<(usize, usize)> = Vec::new();
-    for ((page, known), at) in bytes.chunks_exact(PAGE).zip(digests).zip((0..).step_by(PAGE)) {
+    for ((page, known), at) in bytes.as_chunks::<PAGE>().0.iter().zip(digests).zip((0..).step_by(PAGE)) {
         let now = digest(page, secret);
         if std::mem::replace(known, now) != now {
             match out.last_mut() {
