@@ -81,9 +81,10 @@ programs! {
         command: "exec bc -lq ../pi.bc",
     }
 
+    /// The release from nodejs.org comes first: Debian's is years older.
     fn node() = {
         needs: &["node"],
-        command: "exec node ../workers.js",
+        command: "PATH=/usr/local/bin:$PATH exec node ../workers.js",
     }
 
     /// The JVM compiles the source first. Its counters are a file in /tmp, mapped shared and writable.

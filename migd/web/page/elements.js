@@ -1,7 +1,7 @@
 // Makes and updates elements, and writes figures. Text from the cluster gets into the page only as text, never as
 // markup. Every setter leaves an unchanged value alone, so that the browser has nothing to draw while nothing happens.
 
-export const byId = (id) => document.getElementById(id);
+export const byId = (id) => /** @type {HTMLElement} */ (document.getElementById(id));
 
 /** An element with classes, and with children or text. */
 export function element(tag, classes = "", ...children) {
@@ -29,7 +29,11 @@ export const show = (target, isShown) => target.toggleAttribute("hidden", !isSho
 
 const known = new WeakMap();
 
-/** Gives `parent` a child for each item. A child stays the same element as long as its key is there. */
+/**
+ * Gives `parent` a child for each item. A child stays the same element as long as its key is there.
+ * @type {<T>(parent: Element, items: T[], keyOf: (item: T) => unknown, make: (item: T) => HTMLElement,
+ *   update?: (child: HTMLElement, item: T) => void) => void}
+ */
 export function list(parent, items, keyOf, make, update = () => {}) {
   const before = known.get(parent) ?? new Map();
   const byKey = new Map(items.map((item) => [keyOf(item), item]));
