@@ -151,9 +151,7 @@ struct Outcome {
 
 /// Copies the folders that `tests/setup` has made into the work's folder. The error names what is missing.
 fn provide(program: &Program, place: &mut dyn Place) -> Result<(), String> {
-    // The path of a test is target/PROFILE/deps/TEST.
-    let test = std::env::current_exe().map_err(|error| error.to_string())?;
-    let made = test.ancestors().nth(3).unwrap_or(Path::new("target")).join("programs");
+    let made = Path::new(env!("CARGO_TARGET_TMPDIR")).with_file_name("programs");
     for need in program.needs {
         if ["numpy", "lua"].contains(need) {
             if !made.join(need).join(".done").exists() {

@@ -19,8 +19,7 @@ pub fn program(name: &str) -> PathBuf {
 
 fn build() -> PathBuf {
     let test = std::env::current_exe().expect("a test knows where it is");
-    // target/PROFILE/deps/TEST
-    let folder = test.ancestors().nth(2).expect("cargo puts tests into target/PROFILE/deps").to_path_buf();
+    let folder = test.ancestors().nth(5).expect("target/PROFILE/build/PACKAGE/HASH/out/TEST").to_path_buf();
     let lock = File::create(folder.join(".systest-build.lock")).expect("the target folder is writable");
     let _lock = Flock::lock(lock, FlockArg::LockExclusive).expect("the build lock");
     let mut cargo = Command::new(std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into()));
