@@ -305,8 +305,11 @@ time.sleep(1000)
 fn the_kernels_structures_tell_what_threads_tell_themselves() {
     use linux::bpf;
     let victim = Victim::ready(MIXED);
-    // All threads are in their calls after this.
     victim.settled();
+    // A thread that waits for Python's lock sleeps too.
+    let others =
+        linux::proc::tids(victim.pid()).expect("threads").into_iter().filter(|&tid| tid != victim.pid());
+    others.for_each(|tid| common::wait::await_call(tid, libc::SYS_pause));
     bpf::allow(false);
     let asked = read(victim.pid());
     bpf::allow(true);

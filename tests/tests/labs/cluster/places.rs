@@ -110,8 +110,8 @@ fn a_job_keeps_to_the_nodes_of_its_list() {
 fn a_pin_of_a_job_holds_for_its_next_programs_and_a_refused_one_for_none() {
     let lab = lab!(2);
     lab.sh("node2", "mosctl block").ok();
-    wait_until("the news", || lab.sh("node1", "mosctl nodes").ok().contains("block"));
-    lab.sh("node1", "mosrun -r 2 true").fails(125, "node2 takes no guests");
+    // Either home has heard of that, or the node refuses.
+    lab.sh("node1", "mosrun -r 2 true").fails(125, "takes no guests");
     let _job = lab.start("node1", "mosrun -J steps sh -c 'sleep 901; sleep 902; sleep 903; true'");
     let pins_with = |program: &str| {
         await_nodes(&lab, program, &["node1"]);

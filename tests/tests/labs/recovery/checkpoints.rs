@@ -31,6 +31,7 @@ fn as_user(lab: &Lab, script: &str) -> systest::lab::Ran {
 }
 
 fn listed(lab: &Lab) -> Vec<Value> {
+    lab.await_file("w/c");
     serde_json::from_str(&as_user(lab, "mosctl checkpoints list c --json").ok()).expect("JSON")
 }
 
@@ -469,9 +470,7 @@ fn a_checkpoint_under_way_does_not_block_a_move() {
     let _job =
         start(&lab, "mosrun -J j -A 200ms -C c sh -c 'for n in $(seq 40); do sleep 1000 & done; wait'");
     lab.await_job("node1", "j");
-    wait_until("a checkpoint of all", || {
-        lab.srv("node1", "w/c").exists() && listed(&lab).iter().any(|one| one["processes"] == 41)
-    });
+    wait_until("a checkpoint of all", || listed(&lab).iter().any(|one| one["processes"] == 41));
     let said = lab.sh("node1", "for n in $(seq 40); do migrate --explain job:j node2; done 2>&1").ok();
     assert!(!said.contains("traced"), "{said}");
     lab.migrate("j", "node2");
