@@ -8,7 +8,7 @@
 //! * the **host shepherd**, one per guest: it builds the guest, serves its FUSE device, and carries what the
 //!   guest needs from home.
 //!
-//! A home shepherd dials the target's daemon on its one port (see [`cluster_key::preamble`]). That daemon
+//! A home shepherd dials the target's daemon on its one port (see `cluster_key::preamble`). That daemon
 //! hands the raw connection (as descriptor 4) to a new host shepherd, and the two shepherds speak mutually
 //! authenticated TLS over it. The daemons are not in the data path, so that a restart of a daemon costs no
 //! job.
