@@ -86,9 +86,10 @@ fn is_replaced(mark: &FileMark) -> bool {
 
 fn use_instead(images: &mut [ProcessImage], mark: &FileMark, path: &[u8], id: (u64, u64)) {
     for image in images.iter_mut() {
-        for vma in image.mm.vmas.iter_mut().filter(|vma| !vma.shared) {
+        for vma in &mut image.mm.vmas {
             if let Backing::File(file) = &mut vma.backing
                 && file.path == mark.path
+                && !(vma.shared && file.may_write)
             {
                 (file.path, file.dev, file.ino) = (path.to_vec(), id.0, id.1);
             }
@@ -99,11 +100,11 @@ fn use_instead(images: &mut [ProcessImage], mark: &FileMark, path: &[u8], id: (u
     }
 }
 
-/// Marks of the files that are mapped private.
+/// Marks of the files that are mapped, and cannot be written through the mapping: the C library maps some of its tables shared.
 fn mapped(images: &[ProcessImage]) -> impl Iterator<Item = &FileMark> {
-    let vmas = images.iter().flat_map(|image| &image.mm.vmas).filter(|vma| !vma.shared);
+    let vmas = images.iter().flat_map(|image| &image.mm.vmas);
     let files = vmas.filter_map(|vma| match &vma.backing {
-        Backing::File(file) if !file.deleted => Some(&file.path),
+        Backing::File(file) if !(file.deleted || vma.shared && file.may_write) => Some(&file.path),
         _ => None,
     });
     let wanted: BTreeSet<&Vec<u8>> = files.collect();
