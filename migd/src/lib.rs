@@ -8,6 +8,7 @@
 //! | `daemon` | starts and stops all tasks |
 //! | `port`, `batch` | the TCP port, for peers, sessions and new nodes; what the batch queue needs of this node |
 //! | `api` | the commands' socket and the web page |
+//! | `rehoming` | gives detached jobs other homes |
 //! | `start`, `sampler` | takes in new jobs; looks at `/proc` every second |
 //! | `balancer`, `checkpoints` | carries out what `loadsched` decides; keeps a shepherd with each job that has checkpoints |
 //! | `moves` | migrations of this home's processes, and their home shepherds |
@@ -31,6 +32,7 @@ mod jobs;
 mod moves;
 mod node;
 mod port;
+mod rehoming;
 mod sampler;
 mod shepherds;
 mod start;
@@ -124,6 +126,17 @@ struct State {
 }
 
 impl State {
+    /// Drops a job that is another home's, with its account.
+    fn forget_job(&mut self, number: u64) {
+        self.jobs.forget(number);
+        self.accounts.forget(number);
+    }
+
+    /// Whether a job has this number, or had it until a moment ago.
+    fn has_job(&self, number: u64) -> bool {
+        self.jobs.job(number).is_some() || self.accounts.is_open(number)
+    }
+
     /// The state at the daemon's start. An error says which setting cannot be used.
     fn new(
         config: &Config,

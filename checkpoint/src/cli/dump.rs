@@ -7,8 +7,8 @@ use super::caller::Caller;
 use super::interrupt::Interrupt;
 use super::place::{self, Sink};
 use super::{
-    FAILED, Failure, INTERRUPTED, Location, NOT_MIGRATABLE, REFUSED, USAGE, away, bytes, own_pids, programs,
-    worker,
+    FAILED, Failure, INTERRUPTED, Location, NOT_MIGRATABLE, REFUSED, USAGE, away, bytes, handover, own_pids,
+    programs, worker,
 };
 use crate::dump::tree::{self, FrozenTree};
 use crate::dump::{DumpError, Run, marks, objects};
@@ -72,6 +72,9 @@ pub struct DumpArguments {
     /// Print what was done as JSON
     #[arg(long)]
     json: bool,
+    /// Offer it to another node, for migd; once for each shared folder
+    #[arg(long, hide = true, value_name = "DIR")]
+    hand_over: Vec<PathBuf>,
     /// The standard output is the job's.
     #[arg(skip)]
     is_quiet: bool,
@@ -107,6 +110,8 @@ enum Error {
     Unrestorable(Vec<Blocker>),
     #[error("process {0} stands for a program that ran on another node, and nobody sees to it")]
     Forsaken(i32),
+    #[error("no other node has taken it")]
+    Kept,
     #[error("a signal asked this program to end")]
     Interrupted,
 }
@@ -334,12 +339,22 @@ fn save(
         let what = "it has just made a child process".to_string();
         return Err(Error::Blocked(vec![Blocker { kind: "tree", what }]));
     }
-    match write(&mut frozen, (arguments, caller), sink, interrupt) {
+    let is_handed_over = !arguments.hand_over.is_empty();
+    let written = write(&mut frozen, (arguments, caller), sink, interrupt).and_then(|written| {
+        if is_handed_over && !handover::offer(&mut frozen, &arguments.to)? {
+            Err(Error::Kept)
+        } else {
+            Ok(written)
+        }
+    });
+    match written {
         Ok((stats, images, holder)) => {
             let processes = frozen.pids().len();
             let_go(frozen, arguments)?;
             // The files are linked after the freeze, so that no process waits for that.
-            if let (Location::Directory(to), false) = (Location::of(&arguments.to), arguments.with_programs) {
+            if let (Location::Directory(to), false) =
+                (Location::of(&arguments.to), arguments.with_programs || is_handed_over)
+            {
                 programs::keep(&to, &images);
             }
             drop(images);
@@ -365,6 +380,9 @@ fn write(
     blockers.extend(
         inspect::new_surroundings(frozen.pids(), Rules::Standalone).into_iter().map(|(_, blocker)| blocker),
     );
+    if !arguments.hand_over.is_empty() {
+        blockers.extend(inspect::ties::of(&images, &arguments.hand_over));
+    }
     if !blockers.is_empty() {
         return Err(Error::Blocked(blockers));
     }
@@ -375,6 +393,9 @@ fn write(
         return Err(Error::Blocked(unreachable));
     }
     marks::add(&frozen.pids(), &mut images);
+    if !arguments.hand_over.is_empty() {
+        handover::mark_whole(&mut images);
+    }
     images[0].supplement.went_on = arguments.leave_running || arguments.leave_stopped;
     if !arguments.elsewhere {
         let obstacles = dry_run::obstacles(&images, objects.iter().map(|object| &object.image));

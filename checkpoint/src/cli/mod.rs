@@ -10,6 +10,7 @@ mod checkpoints;
 mod child;
 mod dump;
 mod files;
+pub mod handover;
 mod inspect;
 mod interrupt;
 mod own_pids;

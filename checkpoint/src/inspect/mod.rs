@@ -9,6 +9,7 @@ mod descriptors;
 mod memory;
 mod processes;
 pub mod sockets;
+pub mod ties;
 
 pub use advice::advice;
 pub(crate) use descriptors::file_names;

@@ -2,6 +2,23 @@
 
 use serde::{Deserialize, Serialize};
 
+/// The numbers of detached jobs. They are drawn at random, so that homes need not agree on them. Each home counts its other jobs.
+pub const DETACHED: std::ops::Range<u64> = 100_000_000..1_000_000_000;
+
+/// Whether the text behind `job:` means the same on all nodes: a name, or the number of a detached job.
+pub fn is_known_everywhere(job: &str) -> bool {
+    crate::is_job_name(job) || job.parse().is_ok_and(|number| DETACHED.contains(&number))
+}
+
+/// A job that has got another home.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct NewHome {
+    /// The job's name, or its number as text.
+    pub job: String,
+    /// The node that is its home now.
+    pub home: String,
+}
+
 /// A job that runs or has ended.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]

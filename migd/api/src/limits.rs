@@ -29,7 +29,7 @@ impl Request {
             }
             Request::AllowTakeover(record) => record.series.len(),
             Request::Migrate(request) => longest(&[&request.what, &request.to]),
-            Request::Explain { what, to } => longest(&[what, to]),
+            Request::Explain { what, to } | Request::Rehome { what, to } => longest(&[what, to]),
             Request::Checkpoint { what, folder, .. } => longest(&[what, folder]),
             Request::Pin { what, node } => longest(&[what, node.as_deref().unwrap_or_default()]),
             Request::Unpin { what } | Request::Why { what } | Request::Signal { what, .. } => what.len(),
@@ -43,6 +43,7 @@ impl Request {
             | Request::NodeSwitch { .. }
             | Request::Expel { .. }
             | Request::Bring
+            | Request::Evacuate
             | Request::Doctor
             | Request::SetSpeed { .. }
             | Request::PolicyShow

@@ -67,6 +67,15 @@ pub enum Request {
         #[serde(default)]
         deadline_ms: Option<u64>,
     },
+    /// Give a detached job another home. Answered with [`Response::Rehomed`].
+    Rehome {
+        /// `job:NAME` or `job:NUMBER`.
+        what: String,
+        /// Node name, number, address or `best`.
+        to: String,
+    },
+    /// Drain this node, and give its jobs other homes. Answered with [`Response::Rehomed`].
+    Evacuate,
     /// Let guests in again after [`Request::Drain`].
     Undrain {
         /// The node: name, number, address or `here`.
@@ -112,7 +121,7 @@ pub enum Request {
     },
     /// Has another node answer a request about its own processes, for the same user: [`Request::Migrate`] (without
     /// progress), [`Request::Explain`], [`Request::Pin`], [`Request::Unpin`], [`Request::Why`], [`Request::Signal`],
-    /// [`Request::Jobs`] or [`Request::History`].
+    /// [`Request::Jobs`], [`Request::History`], [`Request::Rehome`] or [`Request::Evacuate`].
     At {
         /// The node: name, number, address or `here`.
         node: String,
@@ -192,6 +201,8 @@ pub enum NodeSwitch {
 pub struct JobSpec {
     /// The job's name (`-J`); its processes answer to `job:NAME`.
     pub name: Option<String>,
+    /// The job is detached, and has this number on any home: one of [`crate::jobs::DETACHED`].
+    pub number: Option<u64>,
     /// Start on this node: a name, or `best`.
     pub start_on: Option<String>,
     /// Nodes the balancer may use; empty: all.

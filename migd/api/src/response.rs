@@ -46,6 +46,13 @@ pub enum Response {
         /// One report for each process moved.
         reports: Vec<MigrationInfo>,
     },
+    /// Answers [`Request::Rehome`] and [`Request::Evacuate`].
+    Rehomed {
+        /// The jobs that have another home.
+        moved: Vec<jobs::NewHome>,
+        /// What would end with the node, and why it stays.
+        staying: Vec<Blocker>,
+    },
     /// Answers [`Request::Explain`].
     Explain(Explanation),
     /// Answers [`Request::Why`].

@@ -135,6 +135,13 @@ pub struct ProcessInfo {
     pub command: String,
 }
 
+impl ProcessInfo {
+    /// Whether the process' job has this name or number.
+    pub fn is_of(&self, job: &str) -> bool {
+        self.job == job || job.parse() == Ok(self.job_id)
+    }
+}
+
 /// One migration, in flight or ended.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]

@@ -47,7 +47,7 @@ pub use proto::paths::{directory_path, handle_at, inode_path, named_path, remove
 pub use proto::semaphore::semaphore_at;
 pub use proto::streams::IS_TERMINAL;
 pub use proto::{INODE_BITS, OF_NODE, Wire};
-pub use server::{HandleHold, HandleKind, HomeView, StandIns, is_installed, socket_root};
+pub use server::{HandleHold, HandleKind, HomeView, StandIns, socket_root};
 
 /// Raises this process' limit of open descriptors to the hard limit, since the views hold a descriptor for each file
 /// that they know. Returns the limit.

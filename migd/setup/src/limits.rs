@@ -50,6 +50,11 @@ impl Limits {
         pairs.into_iter().map(|(key, value)| (key.to_string(), value)).collect()
     }
 
+    /// Whether guests are limited in any way.
+    pub fn has_any(&self) -> bool {
+        Limits { classes: Vec::new(), ..self.clone() } != Limits::default()
+    }
+
     /// Changes a limit. `None`: there is no limit of that name. An error says what value is wanted.
     pub fn set(&mut self, key: &str, value: &str) -> Option<Result<(), &'static str>> {
         let result = match key {

@@ -15,9 +15,11 @@ pub fn time_for(request: &Request) -> Option<Duration> {
     const QUICK: Duration = Duration::from_secs(20);
     match request {
         // Home sets the limit of a move, by the job's memory. The wait also ends if that node goes down.
-        Request::Migrate(_) | Request::Pin { .. } | Request::Checkpoint { .. } => {
-            Some(Duration::from_secs(u32::MAX.into()))
-        }
+        Request::Migrate(_)
+        | Request::Pin { .. }
+        | Request::Checkpoint { .. }
+        | Request::Rehome { .. }
+        | Request::Evacuate => Some(Duration::from_secs(u32::MAX.into())),
         Request::Signal { .. } => Some(signals::SETTLE_LIMIT + QUICK),
         Request::Explain { .. }
         | Request::Unpin { .. }
@@ -29,7 +31,7 @@ pub fn time_for(request: &Request) -> Option<Duration> {
 }
 
 /// The home of the job that a request names, if the caller has none of that name here. Each home has its own PIDs and numbers of
-/// jobs, so these are never looked for elsewhere.
+/// jobs that are not detached, so these are never looked for elsewhere.
 pub async fn home_of_job(
     daemon: &Arc<Daemon>,
     caller: Caller,
@@ -41,6 +43,7 @@ pub async fn home_of_job(
         | Request::Pin { what, .. }
         | Request::Unpin { what }
         | Request::Why { what }
+        | Request::Rehome { what, .. }
         | Request::Checkpoint { what, .. } => what,
         _ => return Ok(None),
     };
@@ -49,15 +52,16 @@ pub async fn home_of_job(
         jobs.members(name).into_iter().any(|pid| caller.is_root() || jobs.owner_of(pid) == Some(caller.uid))
     };
     // A request that has come from another node goes no further.
-    let name =
-        what.strip_prefix("job:").filter(|name| caller.pid != 0 && api::is_job_name(name) && !is_here(name));
+    let name = what
+        .strip_prefix("job:")
+        .filter(|name| caller.pid != 0 && api::jobs::is_known_everywhere(name) && !is_here(name));
     let Some(name) = name else { return Ok(None) };
     let cluster = cluster_view::look(daemon, caller, Duration::ZERO).await;
     let own = cluster
         .snapshot
         .processes
         .iter()
-        .filter(|one| one.job == name && (caller.is_root() || one.uid == caller.uid));
+        .filter(|one| one.is_of(name) && (caller.is_root() || one.uid == caller.uid));
     let homes: BTreeSet<&str> = own.map(|one| one.home.as_str()).collect();
     if homes.len() > 1 {
         let why = format!("jobs of that name have their homes on {}", Vec::from_iter(homes).join(", "));

@@ -10,8 +10,10 @@ use crate::jobs::lookup;
 use crate::node::processes::{self, Stat};
 use crate::node::users::Caller;
 use api::{ApiError, ErrorKind, Response, error};
+use checkpoint::inspect::tree;
 use linux::fd::{pidfd_open, pidfd_send_signal};
 use linux::proc::status::Status;
+use migration::preflight::is_restorer;
 use nix::sys::signal::Signal;
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::os::fd::AsFd;
@@ -39,6 +41,9 @@ pub async fn send(
         return Err(error(ErrorKind::Usage, failed, format!("there is no signal {signal}"), "see `kill -l`"));
     }
     let named = named(daemon, caller, what, &failed)?;
+    if named.values().any(|number| daemon.lock().accounts.is_passing(*number)) {
+        return Err(error(ErrorKind::Failed, failed, "it is changing its home", "try again in a moment"));
+    }
     let is_stopped = |pid: &i32| daemon.lock().jobs.get(*pid).is_some_and(|process| process.state() == 'T');
     let wakes =
         [Signal::SIGTERM as i32, Signal::SIGHUP as i32].contains(&signal) && named.keys().any(is_stopped);
@@ -118,12 +123,19 @@ async fn to_jobs(daemon: &Arc<Daemon>, caller: Caller, jobs: BTreeSet<u64>, sign
     let at_home = tokio::task::spawn_blocking(move || {
         signal_all(&daemon, caller, signal, |stats| {
             let mut members = members_at_home(&daemon, &jobs, stats);
-            members.retain(|pid| !away.contains(pid));
+            members.retain(|pid| {
+                !away.contains(pid) && (signal == Signal::SIGKILL as i32 || !stands_for_others(*pid))
+            });
             members
         })
     });
     reached.extend(at_home.await.unwrap_or_default());
     reached
+}
+
+/// Whether a process is a `migckpt restore` that waits for restored ones. It would pass a signal on, which these have got already.
+fn stands_for_others(pid: i32) -> bool {
+    is_restorer(pid) && !tree::descendants(pid).into_iter().all(is_restorer)
 }
 
 /// The first process of each job in `jobs` that is away and has checkpoints.

@@ -10,7 +10,7 @@ use crate::cluster::{load_gossip, names};
 use crate::jobs::accounts;
 use crate::node::users::Caller;
 use crate::node::{switches, unix_ms};
-use crate::{Daemon, start};
+use crate::{Daemon, rehoming, start};
 use api::{ApiError, ErrorKind, NodeSwitch, Request, Response, error};
 use setup::config::SPEEDS;
 use std::sync::Arc;
@@ -45,7 +45,8 @@ pub async fn answer(daemon: &Arc<Daemon>, caller: Caller, request: Request, answ
         Request::Cluster { interval_ms: None } => Ok(cluster(daemon, caller, Duration::ZERO).await),
         Request::Signal { what, signal } => signals::send(daemon, caller, &what, signal).await,
         Request::Jobs { since_secs, all, job, last } => {
-            let choice = accounts::Choice { since_ms: since(since_secs), all, job, last: last as usize };
+            let since_ms = (since_secs != Some(0)).then(|| since(since_secs));
+            let choice = accounts::Choice { since_ms, all, job, last: last as usize };
             accounts::list(daemon, caller, choice).await
         }
         Request::Events { since_secs, follow } => {
@@ -68,6 +69,8 @@ pub async fn answer(daemon: &Arc<Daemon>, caller: Caller, request: Request, answ
         Request::Checkpoint { what, folder, is_named } => {
             checkpoints::take(daemon, caller, &what, (&folder, is_named)).await
         }
+        Request::Rehome { what, to } => rehoming::rehome(daemon, caller, &what, &to).await,
+        Request::Evacuate if caller.is_root() => rehoming::evacuate(daemon).await,
         Request::AllowTakeover(will) => takeover::announce(daemon, caller, will),
         Request::Snapshot => Ok(snapshot(daemon, caller).await),
         Request::Explain { what, to } => moving::explain(daemon, caller, &what, &to).await,

@@ -39,6 +39,11 @@ fn owner_of(caller: Caller, folder: &str) -> Result<Owner, String> {
     if !Path::new(folder).is_absolute() {
         return Err(format!("{folder} is no absolute path"));
     }
+    ids_of(caller)
+}
+
+/// The ids with which files are written for a caller.
+pub fn ids_of(caller: Caller) -> Result<Owner, String> {
     if caller.pid == 0 {
         return owner_by_account(caller.uid)
             .ok_or_else(|| "who asks has no account at the job's home".into());

@@ -1,8 +1,9 @@
-//! Starts the [watcher](migration::watcher), which keeps the journals of jobs with checkpoints at home.
+//! Starts the [watcher](migration::watcher), which keeps the journals of jobs with checkpoints at home, and follows detached jobs.
 
 use crate::{Daemon, shepherds};
 use linux::fd::{events_now, pidfd_open};
-use migration::watcher::Watcher;
+use migration::watcher::{Scope, Watcher};
+use setup::config::Config;
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
 use tokio::net::UnixStream;
@@ -20,22 +21,55 @@ pub async fn lives(daemon: &Daemon) -> bool {
 
 /// Has the job that begins with a process watched. Without that, a restore refuses the job's checkpoints.
 pub async fn follow(daemon: &Daemon, pid: i32, destination: Destination) {
+    tell(daemon, pid, move |watcher| watcher.follow(pid, destination)).await;
+}
+
+/// Has noted what the job that begins with a process leaves on this node, if the job may get another home.
+pub async fn follow_detached(daemon: &Daemon, pid: i32) {
+    let Config { shared, run_dir, state_dir, .. } = &daemon.config;
+    let owner = daemon
+        .lock()
+        .jobs
+        .job_of(pid)
+        .filter(|job| job.spec.number.is_some())
+        .and_then(|job| job.owner.clone());
+    if let Some(owner) = owner.filter(|_| !shared.is_empty()) {
+        let scope = Scope { owner, ignored: shared.iter().chain([run_dir, state_dir]).cloned().collect() };
+        tell(daemon, pid, move |watcher| watcher.follow_detached(pid, scope)).await;
+    }
+}
+
+/// The ties of such a job, beside the files that its processes have open.
+pub async fn ties(daemon: &Daemon, pid: i32) -> Vec<String> {
+    let watcher = Watcher::in_folder(&shepherds::folder(&daemon.config));
+    let told = tokio::task::spawn_blocking(move || watcher.ties(pid).ok()).await;
+    told.ok().flatten().unwrap_or_else(|| vec!["nothing tells which files it has left on this node".into()])
+}
+
+async fn tell(
+    daemon: &Daemon,
+    pid: i32,
+    ask: impl FnOnce(Watcher) -> io::Result<()> + Clone + Send + 'static,
+) {
     // A watcher without jobs may end at this moment.
-    if attempt(daemon, pid, destination.clone()).await.is_err()
-        && let Err(error) = attempt(daemon, pid, destination).await
+    if attempt(daemon, ask.clone()).await.is_err()
+        && let Err(error) = attempt(daemon, ask).await
         && checkpoint::inspect::tree::lives(pid)
     {
         tracing::warn!(pid, %error, "its changes of files are not kept");
     }
 }
 
-async fn attempt(daemon: &Daemon, pid: i32, destination: Destination) -> io::Result<()> {
+async fn attempt(
+    daemon: &Daemon,
+    ask: impl FnOnce(Watcher) -> io::Result<()> + Send + 'static,
+) -> io::Result<()> {
     let watcher = Watcher::in_folder(&shepherds::folder(&daemon.config));
     {
         let mut process = daemon.watcher.0.lock().await;
         *process = Some(find(&watcher).await?);
     }
-    tokio::task::spawn_blocking(move || watcher.follow(pid, destination)).await?
+    tokio::task::spawn_blocking(move || ask(watcher)).await?
 }
 
 /// The process of the watcher, which an earlier daemon may have started.

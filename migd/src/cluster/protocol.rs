@@ -13,12 +13,15 @@
 
 pub use wire::session::VERSION;
 
-use api::NodeInfo;
+use api::jobs::JobInfo;
+use api::{JobSpec, NodeInfo};
 use checkpoint::image::codec;
 use machine::core_files::CorePattern;
 use serde::{Deserialize, Serialize};
 use std::io;
+use std::path::PathBuf;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
+use wire::control::Owner;
 
 /// Largest body of a frame, bytes.
 pub const MAX_FRAME: usize = 256 << 10;
@@ -78,6 +81,8 @@ pub enum Question {
     },
     /// Lets guests come to the node again.
     Undrain,
+    /// Asks the node to become the home of a job. Answered when the job runs there.
+    Adopt(Box<Adoption>),
     /// A request for a user ([`super::relay`]).  
     Relay {
         /// The user and the request.
@@ -114,6 +119,22 @@ pub struct Coming {
     pub is_named: bool,
     /// Only a balancer has asked for the move.
     pub by_balancer: bool,
+}
+
+/// A job that is to get another home.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct Adoption {
+    pub spec: JobSpec,
+    pub owner: Owner,
+    /// Its account so far.
+    pub account: JobInfo,
+    /// Its memory.
+    pub bytes: u64,
+    pub needs: Needs,
+    /// The setting `shared` of its home.
+    pub shared: Vec<PathBuf>,
+    /// The folder of its image. `None`: the node is only asked whether it would take the job.
+    pub image: Option<PathBuf>,
 }
 
 /// The needs of a process and its descendants.

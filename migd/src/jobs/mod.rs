@@ -49,7 +49,7 @@ pub struct Job {
     /// The CPU time that it has used on all nodes.
     #[serde(default)]
     pub cpu_time: cpu_time::CpuTime,
-    /// The user with whose rights its checkpoints are written.
+    /// The user with whose rights its checkpoints are written, or its image for another home.
     #[serde(default)]
     pub owner: Option<Owner>,
     /// The job has come home for a new connection, or a list of devices. From then on, it leaves with a filter that lets it have both away.
@@ -216,8 +216,8 @@ impl Jobs {
     /// Makes a new job, whose first process is this one. A process that belongs to a job already changes jobs. Returns
     /// the job's number.
     pub fn register(&mut self, stat: &Stat, uid: u32, spec: JobSpec) -> u64 {
-        self.next += 1;
-        let number = self.next;
+        self.next += u64::from(spec.number.is_none());
+        let number = spec.number.unwrap_or(self.next);
         let command = spec.command.join(" ");
         let locked = spec.locked || spec.home;
         self.jobs.insert(number, Job { number, spec, uid, ..Job::default() });
@@ -241,6 +241,14 @@ impl Jobs {
         let mut process = Process::new(kept, &self.home, name_of(&self.users, uid), stat, command);
         process.program.expect(uid, &self.habits);
         self.processes.insert(stat.pid, process);
+        self.changed = true;
+    }
+
+    /// Drops a job that is another home's, and whose processes here have ended.
+    pub fn forget(&mut self, number: u64) {
+        self.jobs.remove(&number);
+        self.processes.retain(|_, process| process.kept.job != number);
+        self.departed.retain(|_, (_, job)| job.number != number);
         self.changed = true;
     }
 

@@ -7,6 +7,7 @@ use super::accounts::Account;
 use super::{Job, Kept, Saved};
 use crate::Daemon;
 use crate::node::{self, processes};
+use api::jobs::DETACHED;
 use machine::files;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
@@ -121,7 +122,9 @@ pub fn restore(daemon: &Daemon) {
         };
         let Record { job, processes, account } = node::load(&path).unwrap_or_default();
         daemon.registry.written.lock().outlines.insert(number, 0);
-        saved.next = saved.next.max(number);
+        if !DETACHED.contains(&number) {
+            saved.next = saved.next.max(number);
+        }
         if last.is_some() {
             saved.jobs.extend(job);
             saved.processes.extend(processes);

@@ -116,7 +116,7 @@ pub async fn replace_outdated(daemon: &Daemon, root: i32, pid: i32, what: &str) 
 }
 
 /// Ends the shepherds of processes that are at home.
-async fn end_shepherds(daemon: &Daemon, pids: &[i32]) {
+pub async fn end_shepherds(daemon: &Daemon, pids: &[i32]) {
     let others = || {
         let state = daemon.lock();
         pids.iter().filter_map(|pid| state.homes.get(*pid)).cloned().collect::<Vec<HomeShepherd>>()

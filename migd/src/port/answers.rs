@@ -5,6 +5,7 @@ use crate::Daemon;
 use crate::balancer::eviction;
 use crate::cluster::protocol::{Answer, Question};
 use crate::guests::admission::{self, needs};
+use crate::rehoming::arriving;
 use api::ApiError;
 use std::sync::Arc;
 use std::time::Duration;
@@ -23,6 +24,7 @@ pub async fn answer(daemon: &Arc<Daemon>, from: &str, question: Question) -> Ans
         Question::Drain { deadline_ms } => {
             drained(eviction::drain(daemon, deadline_ms.map(Duration::from_millis)).await)
         }
+        Question::Adopt(adoption) => arriving::answer(daemon, from, *adoption).await,
         Question::Undrain => drained(eviction::undrain(daemon).await),
     }
 }

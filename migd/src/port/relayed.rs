@@ -37,7 +37,12 @@ pub async fn serve(daemon: &Arc<Daemon>, from: &str, json: &str) -> Answer {
     let is_slow = matches!(
         relayed,
         RelayRequest::Request(
-            Request::Migrate(_) | Request::Pin { .. } | Request::Signal { .. } | Request::Checkpoint { .. }
+            Request::Migrate(_)
+                | Request::Pin { .. }
+                | Request::Signal { .. }
+                | Request::Checkpoint { .. }
+                | Request::Rehome { .. }
+                | Request::Evacuate
         )
     );
     let Ok(_slot) = daemon.relayed.slots(from, is_slow).try_acquire_owned() else {

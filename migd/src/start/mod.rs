@@ -10,6 +10,7 @@ use crate::moves::{self, Cause, Wish};
 use crate::node::processes;
 use crate::node::users::Caller;
 use crate::{Daemon, State, checkpoints};
+use api::jobs::DETACHED;
 use api::{ApiError, ErrorKind, JobSpec, MAX_PLACES, Response, error, is_job_name, shortened_command};
 use checkpoint::inspect::tree;
 use parking_lot::Mutex;
@@ -39,8 +40,8 @@ pub async fn register(daemon: &Arc<Daemon>, caller: Caller, spec: JobSpec) -> Re
         let why = format!("it names {} nodes; {MAX_PLACES} are the most", spec.any_of.len());
         return Err(error(ErrorKind::Usage, what, why, "name ranges or classes"));
     }
-    let owner =
-        spec.checkpoints.as_ref().map(|wish| checkpoints::admit(caller, wish, spec.spread)).transpose();
+    let owner = spec.checkpoints.as_ref().map(|wish| checkpoints::admit(caller, wish, spec.spread));
+    let owner = owner.or_else(|| spec.number.map(|_| checkpoints::ids_of(caller))).transpose();
     let owner = owner.map_err(|why| error(ErrorKind::Usage, what, why, "see `mosrun --help`"))?;
     // The caller waits for our answer, so its PID cannot have been reused.
     let Some(stat) = processes::read(caller.pid, daemon.units) else {
@@ -81,6 +82,16 @@ pub async fn register(daemon: &Arc<Daemon>, caller: Caller, spec: JobSpec) -> Re
     let is_spread = spec.spread;
     let (number, moves_first) = {
         let mut state = daemon.lock();
+        if let Some(number) =
+            spec.number.filter(|number| !DETACHED.contains(number) || state.has_job(*number))
+        {
+            return Err(error(
+                ErrorKind::Refused,
+                what,
+                format!("it cannot have the number {number}"),
+                "try again",
+            ));
+        }
         let starts = binding::starts_of(&state, &spec)?;
         let has_checkpoints = spec.checkpoints.is_some();
         let number = daemon.lineage.register(&mut state, &stat, caller.uid, spec);
@@ -92,6 +103,7 @@ pub async fn register(daemon: &Arc<Daemon>, caller: Caller, spec: JobSpec) -> Re
                 && !has_checkpoints,
         )
     };
+    checkpoints::watcher::follow_detached(daemon, caller.pid).await;
     checkpoints::watch(daemon, caller.pid).await;
     daemon.registry.save_soon();
     if is_spread {

@@ -69,16 +69,18 @@ pub fn send(client: &mut Client, target: &Target, signal: i32, json: bool) -> Re
     Ok(())
 }
 
-/// The home of the user's job of this name, if the user has none here. Each home has its own PIDs and numbers of jobs,
-/// so these are never looked for elsewhere.
+/// The home of the user's job of this name, if the user has none here. Each home has its own PIDs and numbers of jobs
+/// that are not detached, so these are never looked for elsewhere.
 fn home_elsewhere(client: &mut Client, what: &str) -> Result<Option<String>, ApiError> {
-    let Some(name) = what.strip_prefix("job:").filter(|name| api::is_job_name(name)) else { return Ok(None) };
+    let Some(name) = what.strip_prefix("job:").filter(|name| api::jobs::is_known_everywhere(name)) else {
+        return Ok(None);
+    };
     let me = nix::unistd::getuid();
     let homes = |snapshot: &api::Snapshot| -> BTreeSet<String> {
         let own = snapshot
             .processes
             .iter()
-            .filter(|one| one.job == name && (me.is_root() || one.uid == me.as_raw()));
+            .filter(|one| one.is_of(name) && (me.is_root() || one.uid == me.as_raw()));
         own.map(|process| process.home.clone()).collect()
     };
     if !homes(&cluster::snapshot(client)?).is_empty() {
@@ -161,7 +163,7 @@ pub fn name_own(client: &mut Client, node: &str, socket: Option<&Path>) -> Resul
 }
 
 /// Names the queue's jobs that run on a node, if the cluster has a queue that answers.
-fn name_queued(client: &mut Client, node: &str, socket: Option<&Path>) {
+pub fn name_queued(client: &mut Client, node: &str, socket: Option<&Path>) {
     let running = Filter { states: vec![State::Running], ..Filter::default() };
     let Ok(entries) =
         queue_api::client::Client::connect_if_used(socket).and_then(|mut queue| queue.list(running))

@@ -5,8 +5,10 @@
 mod checkpoints;
 mod cluster;
 mod decisions;
+mod homes;
 mod jobs;
 mod show;
+mod wait;
 
 use api::{ApiError, ErrorKind, NodeSwitch, Request, Response};
 use clap::{Parser, Subcommand};
@@ -77,6 +79,21 @@ enum Verb {
     Stop(jobs::Target),
     /// Let a stopped job go on
     Cont(jobs::Target),
+    /// Wait for the end of a job, and end with its status; with 121 if it was lost, with 125 if this command fails
+    Wait {
+        /// job:NAME or job:NUMBER
+        what: String,
+        /// The job's home [default: any; this node for the number of a job that is not detached]
+        #[arg(long, value_name = "NODE")]
+        home: Option<String>,
+    },
+    /// Give a detached job another home. It stands still while it is saved to a shared folder and restored there
+    Rehome {
+        /// job:NAME or job:NUMBER
+        what: String,
+        /// Name, number, address or `best`
+        node: String,
+    },
     /// The jobs of the last week: status, CPU time, nodes, and where their output went
     Jobs(jobs::Listing),
     /// Take a checkpoint of a process with its descendants, or of a job, wherever it runs; it runs on
@@ -132,6 +149,11 @@ enum Verb {
         /// Who cannot be away by then is left: as many as possible leave in time
         #[arg(long, value_name = "DUR", value_parser = quantity::duration)]
         deadline: Option<Duration>,
+    },
+    /// Drain a node and give its jobs other homes. Status 0: it can be switched off; 4: names what would end with it
+    Evacuate {
+        /// Name, number, address or `here`
+        node: String,
     },
     /// Let guests in again
     Undrain {
@@ -192,6 +214,9 @@ enum PolicyVerb {
 /// Entry point of `mosctl`.
 pub fn main() -> ExitCode {
     let args: Args = arguments::parse();
+    if let Verb::Wait { what, home } = &args.verb {
+        return wait::main(&args.common.socket, what, home.as_deref(), args.common.json);
+    }
     output::end("mosctl", run(&args))
 }
 
@@ -240,6 +265,11 @@ fn run(args: &Args) -> Result<(), ApiError> {
             done(client.call(&request)?, json)?;
             jobs::name_own(&mut client, node, args.common.socket.socket.as_deref())
         }
+        Verb::Rehome { what, node } => {
+            homes::change(&mut client, &Request::Rehome { what: what.clone(), to: node.clone() }, node, json)
+        }
+        Verb::Evacuate { node } => homes::change(&mut client, &Request::Evacuate.at(node), node, json)
+            .inspect_err(|_| jobs::name_queued(&mut client, node, args.common.socket.socket.as_deref())),
         Verb::Undrain { node } => done(client.call(&Request::Undrain { node: node.clone() })?, json),
         Verb::Bring => done(client.call(&Request::Bring)?, json),
         Verb::Setspeed { speed } => done(client.call(&Request::SetSpeed { speed: *speed })?, json),

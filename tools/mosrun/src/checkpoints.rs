@@ -2,6 +2,7 @@
 
 use api::{ApiError, Checkpointing, ErrorKind};
 use command_line::{checkpoints, output, quantity};
+use linux::proc::fdinfo::FdInfo;
 use nix::unistd::{AccessFlags, access};
 use std::ffi::OsString;
 use std::fs::{DirBuilder, File, Metadata};
@@ -99,7 +100,12 @@ fn inherited_pipe() -> Option<i32> {
         .ok()?
         .flatten()
         .filter_map(|entry| entry.file_name().to_str()?.parse().ok());
-    numbers.into_iter().find(|&fd| pipe(fd).is_some() && !streams.contains(&pipe(fd)))
+    let is_inherited = |fd: i32| {
+        let info =
+            std::fs::read(format!("/proc/self/fdinfo/{fd}")).ok().and_then(|text| FdInfo::parse(&text));
+        info.is_some_and(|info| info.flags as i32 & nix::libc::O_CLOEXEC == 0)
+    };
+    numbers.into_iter().find(|&fd| pipe(fd).is_some() && !streams.contains(&pipe(fd)) && is_inherited(fd))
 }
 
 impl Checkpoints {

@@ -11,6 +11,7 @@ use api::client::Client;
 use api::{ApiError, ErrorKind, JobSpec, Request, Response, is_job_name, shortened_command};
 use clap::{CommandFactory, Parser};
 use command_line::{output, quantity};
+use detach::{Detached, Part};
 use nix::errno::Errno;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use nix::sys::signal::{SigSet, SigmaskHow, Signal};
@@ -24,6 +25,7 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 mod checkpoints;
+mod detach;
 
 /// Exit code if mosrun itself fails.
 const FAILED: u8 = 125;
@@ -92,6 +94,8 @@ pub struct Args {
     socket: command_line::arguments::Socket,
     #[command(flatten)]
     checkpoints: checkpoints::Checkpoints,
+    #[command(flatten)]
+    detach: detach::Detach,
     /// The command and its arguments
     #[arg(value_name = "COMMAND")]
     command: Vec<OsString>,
@@ -108,12 +112,9 @@ fn job_name(text: &str) -> Result<String, String> {
 pub fn main() -> ExitCode {
     let mut args: Args = command_line::arguments::parse();
     match args.checkpoints.inspection().and_then(|shown| Ok((shown, args.checkpoints.restoration()?))) {
-        Ok((Some(command), _)) => return ExitCode::from(exec(&command, &[])),
+        Ok((Some(command), _)) => return fail(None, exec(&command, &[])),
         Ok((None, command)) => args.command.extend(command),
-        Err(error) => {
-            output::report("mosrun", &error);
-            return ExitCode::from(FAILED);
-        }
+        Err(error) => return fail(None, (FAILED, error)),
     }
     if args.command.is_empty() {
         if args.home {
@@ -124,20 +125,33 @@ pub fn main() -> ExitCode {
         let error = output::error(ErrorKind::Usage, "nothing was started", "there is no command", next);
         return output::fail("mosrun", &error);
     }
+    let detached = match args.detach.begin() {
+        Ok(Part::Job(detached)) => detached,
+        Ok(Part::Parent(status)) => return status,
+        Err(error) => return fail(None, (FAILED, error)),
+    };
     // The connection stays open until the exec closes it: the daemon waits for that end.
-    let client = match register(&args) {
+    let _client = match register(&args, detached.as_ref().map(|job| job.number)) {
         Ok(client) => client,
         Err(error) if args.fallback && matches!(error.kind, ErrorKind::Failed | ErrorKind::NodeDown) => {
             warn(&format!("running plainly, it will not migrate: {}: {}", error.what, error.why));
             None
         }
-        Err(error) => {
-            output::report("mosrun", &error);
-            return ExitCode::from(FAILED);
-        }
+        Err(error) => return fail(detached, (FAILED, error)),
     };
-    let code = exec(&args.command, args.checkpoints.secrets());
-    drop(client);
+    match &detached {
+        Some(job) => job.begin_command(),
+        None => linux::stdio::close_again_at_exec(),
+    }
+    fail(detached, exec(&args.command, args.checkpoints.secrets()))
+}
+
+/// Tells the user why the command does not run. Returns the exit code.
+fn fail(detached: Option<Detached>, (code, error): (u8, ApiError)) -> ExitCode {
+    match detached {
+        Some(job) => job.fail(code, error),
+        None => output::report("mosrun", &error),
+    }
     ExitCode::from(code)
 }
 
@@ -151,9 +165,10 @@ fn identity(stream: impl AsFd) -> Option<(u64, u64)> {
 }
 
 /// Makes this process a job. Returns the connection, unless the process has moved to its node already.
-fn register(args: &Args) -> Result<Option<Client>, ApiError> {
+fn register(args: &Args, number: Option<u64>) -> Result<Option<Client>, ApiError> {
     let spec = JobSpec {
         name: args.job.clone().or_else(|| args.checkpoints.name_of_restored(args.command.last()?)),
+        number,
         is_restore: args.checkpoints.is_restore(),
         start_on: if args.best { Some("best".into()) } else { args.on.clone() },
         any_of: args.any_of.clone(),
@@ -209,14 +224,15 @@ fn await_move(client: Client) -> Result<(), ApiError> {
     }
 }
 
-/// Runs the command in place of this program, without these variables. Returns an exit code if that fails.
-fn exec(command: &[OsString], secrets: &[&str]) -> u8 {
+/// Runs the command in place of this program, without these variables. Returns an exit code and the reason if that fails.
+fn exec(command: &[OsString], secrets: &[&str]) -> (u8, ApiError) {
     let words: Result<Vec<CString>, _> = command.iter().map(|word| CString::new(word.as_bytes())).collect();
     let (Some(name), Ok(words)) = (command.first(), words) else {
-        warn("an argument contains a NUL byte");
-        return FAILED;
+        return (
+            FAILED,
+            output::error(ErrorKind::Usage, "nothing was started", "an argument contains a NUL byte", ""),
+        );
     };
-    linux::stdio::close_again_at_exec();
     linux::sigpipe::restore();
     let Err(errno) = if name.is_empty() {
         // execvp(3) would take an empty name for the current directory.
@@ -237,8 +253,7 @@ fn exec(command: &[OsString], secrets: &[&str]) -> u8 {
         _ => (NOT_EXECUTABLE, "run it without mosrun to see whether it is mosrun's doing"),
     };
     let what = format!("cannot run {}", name.to_string_lossy());
-    output::report("mosrun", &output::error(ErrorKind::Failed, &what, errno.desc(), next));
-    code
+    (code, output::error(ErrorKind::Failed, &what, errno.desc(), next))
 }
 
 #[cfg(test)]
@@ -278,6 +293,8 @@ mod tests {
             "mosrun --restart on-node-loss ls",
             "mosrun -A 1m --restart anywhere ls",
             "mosrun -R /x ls",
+            "mosrun -o out ls",
+            "mosrun --detach -F ls",
         ] {
             assert!(words(line).is_err(), "{line}");
         }

@@ -32,6 +32,18 @@ pub fn in_own_session(command: &mut Command) {
     unsafe { command.pre_exec(|| Ok(nix::unistd::setsid().map(drop)?)) };
 }
 
+/// Has a command of root's run as a user with these groups.
+pub fn as_user(command: &mut Command, uid: u32, gid: u32, groups: &[u32]) {
+    let groups: Vec<nix::unistd::Gid> = groups.iter().map(|&group| group.into()).collect();
+    let change = move || {
+        nix::unistd::setgroups(&groups)?;
+        nix::unistd::setgid(gid.into())?;
+        Ok(nix::unistd::setuid(uid.into())?)
+    };
+    // SAFETY: these calls allocate nothing, and the child has no other thread that they would have to signal.
+    unsafe { command.pre_exec(change) };
+}
+
 /// The side of a fork on which the caller returns.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Side {

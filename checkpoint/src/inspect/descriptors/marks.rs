@@ -112,6 +112,24 @@ fn sample(file: &File, mark: &mut FileMark, at: Option<u64>, budget: u64) {
     }
 }
 
+/// Has a mark tell a file's contents, however long the reading takes. The mark of a file that cannot be read stays as it is.
+pub fn complete(mark: &mut FileMark) {
+    let whole = || {
+        let (file, mut buffer) = (open_quietly(&mark.path)?, vec![0; WHOLE as usize]);
+        let part = |offset: u64| {
+            let bytes = &mut buffer[..(mark.size - offset).min(WHOLE) as usize];
+            read_at(&file, bytes, offset, 0)?;
+            Ok(Sample { offset, length: bytes.len() as u32, crc: crc32c::crc32c(bytes) })
+        };
+        (0..mark.size).step_by(WHOLE as usize).map(part).collect::<io::Result<_>>()
+    };
+    if !mark.is_known
+        && let Ok(samples) = whole()
+    {
+        (mark.samples, mark.is_known) = (samples, true);
+    }
+}
+
 /// Fills all of `out`.
 fn read_at(file: &File, out: &mut [u8], offset: u64, flags: i32) -> io::Result<()> {
     match rw_flags::read(file.as_fd(), out, offset as i64, flags) {

@@ -6,12 +6,9 @@
 use linux::file_lock::ReadLease;
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
-use std::path::Path;
 
 /// Most delegations to one host. Each takes two descriptors here, and one there.
 const MOST: usize = 512;
-/// Folders whose files are hardly ever written in place.
-const INSTALLED: [&str; 7] = ["/usr", "/opt", "/bin", "/sbin", "/lib", "/lib64", "/nix/store"];
 
 pub struct Delegation {
     pub lease: ReadLease,
@@ -57,21 +54,5 @@ impl Delegations {
     /// A delegated file that somebody wants to write.
     pub fn wanted(&self) -> Option<u64> {
         self.0.lock().iter().flatten().find_map(|(node, it)| it.lease.is_wanted().then_some(*node))
-    }
-}
-
-/// Whether a path is among installed software.
-pub fn is_installed(path: &Path) -> bool {
-    INSTALLED.iter().any(|folder| path.starts_with(folder)) && path.iter().all(|part| part != "src")
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn sources_and_data_are_not_delegated() {
-        let paths = ["/usr/bin/cc", "/opt/a/b.so", "/usr/local/src/a.o", "/usr2/a", "/srv/usr/a"];
-        assert_eq!(paths.map(|path| is_installed(Path::new(path))), [true, true, false, false, false]);
     }
 }

@@ -41,7 +41,6 @@ mod streams;
 mod thread;
 mod work;
 
-pub use self::delegations::is_installed;
 pub use self::handles::HandleKind;
 pub use self::job_files::HandleHold;
 pub use self::journal::Journaling;

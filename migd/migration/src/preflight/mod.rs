@@ -33,7 +33,7 @@ const RESTORED: &str =
     "it has gone on from a checkpoint, and has namespaces of its own for its PIDs or clocks";
 
 /// Whether a process is `migckpt restore`, which stands for the processes that it has restored.
-pub(crate) fn is_restorer(pid: i32) -> bool {
+pub fn is_restorer(pid: i32) -> bool {
     let command = linux::proc::read(pid, "cmdline").unwrap_or_default();
     let mut words = command.split(|&byte| byte == 0);
     let program = words.next().and_then(|path| path.rsplit(|&byte| byte == b'/').next());

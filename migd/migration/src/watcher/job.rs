@@ -1,44 +1,30 @@
 //! The thread that keeps the journal of one job, with the rights of its owner. A disk that hangs holds up no other job.
 
-use super::events::{Batch, Event, Inode};
+use super::events::{Batch, Inode};
+use super::following::{self, Folders, Processes, Thread};
 use super::input::Pipe;
 use super::mounts::Mounts;
 use super::names::Names;
 use super::{Marked, Question};
 use checkpoint::image::streams::Input;
-use checkpoint::inspect::tree;
 use checkpoint::series::journal::{self, Entry, Origin, Secret, Writer};
 use checkpoint::series::store::{self, Checkpoint};
-use linux::as_user::UserIds;
-use linux::next_pid::is_in_use;
-use linux::rights::{Rights, with_capabilities};
-use lru::LruCache;
+use linux::rights::with_capabilities;
 use nix::sys::socket::getsockopt;
 use nix::sys::socket::sockopt::PeerCredentials;
-use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::ffi::OsString;
-use std::num::NonZero;
-use std::os::unix::fs::MetadataExt;
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::SeqCst;
 use std::sync::{Arc, mpsc};
-use std::time::{Duration, Instant};
+use std::time::Instant;
 use std::{fs, io};
 use wire::control::Destination;
 
-/// Most batches that wait for a job.
-const BACKLOG: usize = 1024;
-
-/// How often a job's processes are looked for.
-const LOOK_EVERY: Duration = Duration::from_millis(150);
-
 /// Most names of a generation. Further changes count as unseen.
 const MOST_NAMES: usize = 1 << 20;
-
-/// Most folders whose paths are remembered.
-const MOST_FOLDERS: NonZero<usize> = NonZero::new(4096).expect("not zero");
 
 /// Most written files that are named for one checkpoint.
 const MOST_WRITTEN: usize = 4096;
@@ -48,21 +34,14 @@ pub enum Message {
     Question(Question, UnixStream),
 }
 
-/// The way to a job's thread.
-pub struct Thread {
-    messages: mpsc::SyncSender<Message>,
-    has_lost: Arc<AtomicBool>,
-}
-
-impl Thread {
-    pub fn start(pid: i32, destination: Destination, mounts: Arc<Mounts>) -> io::Result<Thread> {
-        let ((messages, told), has_lost) = (mpsc::sync_channel(BACKLOG), Arc::<AtomicBool>::default());
-        let processes =
-            Processes { first: pid, all: HashSet::from_iter(tree::descendants(pid)), ended: None };
+/// Keeps the journal of the job that begins with a process.
+pub fn start(pid: i32, destination: Destination, mounts: Arc<Mounts>) -> io::Result<Thread<Message>> {
+    let (processes, pipe) = (Processes::of(pid), Pipe::of(pid));
+    Thread::start("job", move |told, has_lost| {
         let job = Job {
             processes,
             shepherd: None,
-            pipe: Pipe::of(pid),
+            pipe,
             destination,
             secret: Secret(rand::random()),
             marks: 0,
@@ -70,78 +49,13 @@ impl Thread {
             marked: None,
             written: BTreeSet::new(),
             names: Names::default(),
-            folders: LruCache::new(MOST_FOLDERS),
+            folders: Folders::new(Arc::clone(&mounts)),
             mounts,
-            has_lost: Arc::clone(&has_lost),
+            has_lost,
             looked: Instant::now(),
         };
-        linux::next_pid::thread("job", move || job.run(&told)).map(|()| Thread { messages, has_lost })
-    }
-
-    /// Returns whether the job lives.
-    pub fn tell(&self, message: Message) -> bool {
-        let told = self.messages.try_send(message);
-        self.has_lost.fetch_or(told.is_err(), SeqCst);
-        !matches!(told, Err(mpsc::TrySendError::Disconnected(_)))
-    }
-}
-
-/// The processes of a job.
-struct Processes {
-    first: i32,
-    all: HashSet<i32>,
-    /// Those that had ended at a look. Their last events may come with the next batch.
-    ended: Option<(Instant, HashSet<i32>)>,
-}
-
-impl Processes {
-    fn take_forks(&mut self, batch: &Batch) {
-        for fork in &batch.forks {
-            self.ended.iter_mut().for_each(|(_, ended)| _ = ended.remove(&fork.child));
-            _ = if self.all.contains(&fork.parent) {
-                self.all.insert(fork.child)
-            } else {
-                self.all.remove(&fork.child)
-            };
-        }
-        if batch.has_lost {
-            self.all.extend(tree::descendants(self.first));
-        }
-    }
-
-    /// Forgets those whose events have all come. Returns whether any is left.
-    fn go_on_after(&mut self, batch: &Batch) -> bool {
-        if self.ended.as_ref().is_none_or(|(looked, _)| batch.at > *looked + LOOK_EVERY) {
-            self.ended
-                .take()
-                .into_iter()
-                .flat_map(|(_, ended)| ended)
-                .for_each(|pid| _ = self.all.remove(&pid));
-            let any_lives = self.all.iter().any(|pid| tree::lives(*pid));
-            let ended = self.all.iter().copied().filter(|pid| !any_lives || !is_in_use(*pid)).collect();
-            self.ended = Some((Instant::now(), ended));
-        }
-        !self.all.is_empty()
-    }
-
-    /// The regular files that they have open for writing, and whether for reading too. A mapping outlives its descriptor.
-    fn open_files(&self) -> BTreeMap<PathBuf, bool> {
-        let mut open = BTreeMap::new();
-        let lists =
-            self.all.iter().flat_map(|pid| ["fd", "map_files"].map(|list| format!("/proc/{pid}/{list}")));
-        for link in lists.flat_map(fs::read_dir).flatten().flatten() {
-            // The link has the rights of the descriptor (proc_pid_fd(5)).
-            let mode = link.metadata().map_or(0, |found| found.mode());
-            let is_named =
-                || fs::metadata(link.path()).is_ok_and(|found| found.is_file() && found.nlink() > 0);
-            if let Some(Ok(path)) =
-                (mode & libc::S_IWUSR != 0 && is_named()).then(|| fs::read_link(link.path()))
-            {
-                *open.entry(path).or_default() |= mode & libc::S_IRUSR != 0;
-            }
-        }
-        open
-    }
+        job.run(&told)
+    })
 }
 
 /// A generation, and what it has been told of file systems that are not watched.
@@ -164,8 +78,7 @@ struct Job {
     /// The files that were written since the last checkpoint.
     written: BTreeSet<PathBuf>,
     names: Names,
-    /// The folders in which the job has changed something, with their last paths.
-    folders: LruCache<Inode, PathBuf>,
+    folders: Folders,
     mounts: Arc<Mounts>,
     has_lost: Arc<AtomicBool>,
     /// When the job's open files were last looked at.
@@ -202,12 +115,7 @@ impl Job {
     }
 
     fn assume(&mut self, destination: Destination) -> io::Result<()> {
-        let (person, groups) = (
-            UserIds { uid: destination.owner.uid, gid: destination.owner.gid },
-            destination.owner.groups.clone(),
-        );
-        Arc::new(Rights { person, groups, capabilities: if person.uid == 0 { u64::MAX } else { 0 } })
-            .assume()?;
+        following::assume(&destination.owner)?;
         self.destination = destination;
         Ok(())
     }
@@ -247,6 +155,7 @@ impl Job {
                 self.write([Entry::Stay(self.destination.folder.join(name).into())]);
                 serde_json::to_vec(&Some((&self.destination.folder, &self.destination.owner)))
             }
+            Question::Detached(_) | Question::Ties => return Err(io::ErrorKind::InvalidInput.into()),
         };
         io::Write::write_all(&mut &*stream, &answer?)
     }
@@ -270,7 +179,7 @@ impl Job {
             self.names.saved.recent().filter_map(|path| Some(path.parent()?.into())).collect();
         let sums = sums.into_iter().map(|(path, undo)| Entry::Note(journal::Note::at_home(&path, undo)));
         self.write(sums.chain([Entry::Folders(folders.into_iter().collect())]));
-        let pids = Vec::from_iter(self.processes.all.iter().copied());
+        let pids = Vec::from_iter(self.processes.all());
         let input = self.pipe.as_ref().map(|pipe| with_capabilities(|| pipe.state(&pids)));
         self.marked = Some((self.secret.name(self.marks), input.unwrap_or_default()));
         Ok(())
@@ -289,14 +198,12 @@ impl Job {
         self.has_lost.fetch_or(batch.has_lost || is_full, SeqCst);
         let mut paths = HashMap::new();
         for event in batch.events.iter().filter(|_| !is_full) {
-            let (is_own, is_shepherds) =
-                (self.processes.all.contains(&event.pid), self.shepherd == Some(event.pid));
-            let is_near =
-                |(folder, _): &(Inode, _)| self.folders.contains(folder) || self.names.has_made(folder);
+            let (is_own, is_shepherds) = (self.processes.has(event.pid), self.shepherd == Some(event.pid));
+            let is_near = |(folder, _): &(Inode, _)| self.folders.has(folder) || self.names.has_made(folder);
             if !is_own && !is_shepherds && !event.entry.as_ref().is_some_and(is_near) {
                 continue;
             }
-            let path = self.path_of(event, &mut paths);
+            let path = self.folders.path_of(event, &mut paths);
             let changed = path.as_deref().filter(|path| !path.starts_with(&self.destination.folder));
             match changed {
                 _ if is_own => self.names.own(event, path.as_deref()),
@@ -318,25 +225,6 @@ impl Job {
         let open = with_capabilities(|| self.processes.open_files());
         open.keys().for_each(|path| self.names.written(path));
         open
-    }
-
-    /// The path of an event's entry. `paths`: those of the folders of this batch.
-    fn path_of(&mut self, event: &Event, paths: &mut HashMap<Inode, PathBuf>) -> Option<PathBuf> {
-        let (folder, name) = event.entry.as_ref()?;
-        let above = paths.entry(folder.clone()).or_insert_with(|| {
-            let found = with_capabilities(|| self.mounts.path_of(folder));
-            let path =
-                found.or_else(|| self.folders.peek(folder).cloned()).unwrap_or("/(a removed folder)".into());
-            self.folders.put(folder.clone(), path.clone());
-            path
-        });
-        let path = if name == "." { above.clone() } else { above.join(name) };
-        // A new folder may be gone before its events are read.
-        if let Some(made) = event.file.as_ref().filter(|_| event.has(libc::FAN_ONDIR) && name != ".") {
-            self.folders.put(made.clone(), path.clone());
-            paths.insert(made.clone(), path.clone());
-        }
-        Some(path)
     }
 
     /// Writes the notes so far, these entries, and what is not watched. A generation that lacks any of it is discarded.

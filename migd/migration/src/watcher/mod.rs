@@ -1,5 +1,5 @@
 //! The watcher: one process for a node, which keeps the [journals](checkpoint::series::journal) of jobs with checkpoints while they
-//! run at home.
+//! run at home, and notes what detached jobs leave on the node.
 //!
 //! The jobs are neither traced nor filtered. fanotify(7) tells of each name that changes and of each file that a writer closes, with
 //! the PID, and the kernel's record of forks tells whose PID that is. So the watcher hears of a change a moment after it. It can undo
@@ -11,26 +11,34 @@
 //! |---|---|
 //! | this one | the questions, and the thread that reads the kernel's events |
 //! | `events`, `mounts` | those events, and the file systems that make them |
-//! | `job` | the thread of one job: its processes and its journal |
+//! | `job`, `footprint` | the thread of a job's journal; that of a detached job |
+//! | `following` | what both need: the job's processes, and paths |
 //! | `names` | what the events mean for the job's files |
 //! | `saved` | the files that the job is likely to change again, as they were |
 //! | `input` | how far it has read its standard input |
 
 mod events;
+mod following;
+mod footprint;
 mod input;
 mod job;
 mod mounts;
 mod names;
 mod saved;
 
+pub use footprint::Scope;
+
 use checkpoint::image::streams::Input;
 use events::Batch;
-use job::{Message, Thread};
+use following::Thread;
+use job::Message;
 use linux::proc::status::Stat;
 use linux::task_events::TaskEvents;
 use machine::process;
 use mounts::Mounts;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
+use nix::sys::socket::getsockopt;
+use nix::sys::socket::sockopt::PeerCredentials;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use std::collections::HashMap;
@@ -76,6 +84,8 @@ enum Question {
     },
     Marked,
     Leave(PathBuf),
+    Detached(Scope),
+    Ties,
 }
 
 /// What a manifest needs of the watcher.
@@ -115,6 +125,16 @@ impl Watcher {
         self.ask(pid, Question::Follow(destination), ANSWER_LIMIT)
     }
 
+    /// Has noted from now on what a process and all that it starts leave on this node.
+    pub fn follow_detached(&self, pid: i32, scope: Scope) -> io::Result<()> {
+        self.ask(pid, Question::Detached(scope), ANSWER_LIMIT)
+    }
+
+    /// The ties of such a job, beside the files that its processes have open.
+    pub fn ties(&self, pid: i32) -> io::Result<Vec<String>> {
+        self.ask(pid, Question::Ties, READ_LIMIT)
+    }
+
     /// Has files read while the job runs, for which it would be frozen at the mark.
     pub fn prepare(&self, pid: i32, destination: Destination) -> io::Result<()> {
         self.ask(pid, Question::Prepare(destination), READ_LIMIT)
@@ -139,12 +159,17 @@ impl Watcher {
 
 /// The jobs by the PIDs and start times of their first processes, and the sources of their events.
 struct Hub {
-    jobs: HashMap<(i32, u64), Thread>,
+    jobs: HashMap<(i32, u64), Thread<Message>>,
+    footprints: HashMap<(i32, u64), Thread<footprint::Message>>,
     mounts: Arc<Mounts>,
     forks: Option<TaskEvents>,
 }
 
 impl Hub {
+    fn is_idle(&self) -> bool {
+        self.jobs.is_empty() && self.footprints.is_empty()
+    }
+
     /// Gives each job the events so far.
     fn pump(&mut self) -> bool {
         let at = Instant::now();
@@ -154,6 +179,7 @@ impl Hub {
         let has_lost = has_lost || forks.as_ref().is_none_or(|forks| forks.lost);
         let batch = Arc::new(Batch { at, forks: forks.unwrap_or_default().forks, events, has_lost });
         self.jobs.retain(|_, job| job.tell(Message::Events(Arc::clone(&batch))));
+        self.footprints.retain(|_, job| job.tell(footprint::Message::Events(Arc::clone(&batch))));
         !batch.events.is_empty()
     }
 
@@ -166,7 +192,21 @@ impl Hub {
         self.pump();
         let key_of = |pid| Some((pid, Stat::read(pid).ok()?.number(22)?));
         let key = match &question {
+            Question::Detached(scope) => {
+                let thread = footprint::start(pid, scope.clone(), Arc::clone(&self.mounts))?;
+                self.footprints.insert(key_of(pid).ok_or(io::ErrorKind::NotFound)?, thread);
+                return Ok(serde_json::to_writer(stream, &())?);
+            }
+            Question::Ties => {
+                let thread = key_of(pid).and_then(|key| self.footprints.get(&key));
+                thread.ok_or(io::ErrorKind::NotFound)?.tell(footprint::Message::Ties(stream));
+                return Ok(());
+            }
             Question::Leave(_) => {
+                let shepherd = getsockopt(&stream, PeerCredentials)?.pid();
+                self.footprints
+                    .values()
+                    .for_each(|job| _ = job.tell(footprint::Message::Leaves { pid, shepherd }));
                 let above =
                     std::iter::successors(Some(pid), |pid| process::parent(*pid).filter(|it| *it > 1));
                 above.filter_map(key_of).find(|key| self.jobs.contains_key(key))
@@ -179,7 +219,8 @@ impl Hub {
         | Question::Mark { destination, .. } = &question
             && !self.jobs.contains_key(&key)
         {
-            self.jobs.insert(key, Thread::start(pid, destination.clone(), Arc::clone(&self.mounts))?);
+            self.footprints.values().for_each(|job| _ = job.tell(footprint::Message::Checkpoint(pid)));
+            self.jobs.insert(key, job::start(pid, destination.clone(), Arc::clone(&self.mounts))?);
         }
         self.jobs.get(&key).map(|job| job.tell(Message::Question(question, stream)));
         Ok(())
@@ -191,12 +232,13 @@ pub fn main(args: &WatcherArgs) -> anyhow::Result<()> {
     let forks = TaskEvents::open().and_then(|forks| forks.listen(true).map(|()| forks));
     let forks =
         forks.inspect_err(|error| tracing::warn!(%error, "nothing tells which files jobs change at home"));
-    let mut hub = Hub { jobs: HashMap::new(), mounts: Mounts::watch()?, forks: forks.ok() };
+    let mut hub =
+        Hub { jobs: HashMap::new(), footprints: HashMap::new(), mounts: Mounts::watch()?, forks: forks.ok() };
     let _ = std::fs::remove_file(&args.control);
     let listener = UnixListener::bind(&args.control)?;
     listener.set_nonblocking(true)?;
     let (mut asked, mut is_busy) = (Instant::now(), false);
-    while !hub.jobs.is_empty() || asked.elapsed() < IDLE_LIMIT {
+    while !hub.is_idle() || asked.elapsed() < IDLE_LIMIT {
         let sources =
             hub.mounts.group().into_iter().chain(hub.forks.iter().flat_map(TaskEvents::descriptors));
         let watched = sources.filter(|_| !is_busy).chain([listener.as_fd()]);
@@ -204,7 +246,7 @@ pub fn main(args: &WatcherArgs) -> anyhow::Result<()> {
         let _ = poll(&mut watched, PollTimeout::from(if is_busy { PAUSE_MS } else { TICK_MS }));
         is_busy = hub.pump();
         while let Ok((stream, _)) = listener.accept() {
-            asked = if hub.jobs.is_empty() { Instant::now() } else { asked };
+            asked = if hub.is_idle() { Instant::now() } else { asked };
             if let Err(error) = hub.take(stream) {
                 tracing::debug!(%error, "a question to the watcher has no answer");
             }

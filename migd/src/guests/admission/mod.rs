@@ -54,46 +54,8 @@ pub async fn answer(daemon: &Daemon, from: &str, guest: Coming) -> Answer {
         return fits;
     }
     let mut state = daemon.lock();
-    let doubled = state.members.doubled_names();
-    if let Some((name, addresses)) = doubled.get_key_value(from).or(doubled.get_key_value(&state.own.name)) {
-        let addresses = addresses.join(" and ");
-        return Answer::refused(
-            "policy",
-            format!("two nodes are called {name} ({addresses}): name one otherwise"),
-        );
-    }
-    if state.own.switches().draining {
-        return Answer::refused("policy", "it is being emptied (`mosctl undrain` ends that)");
-    }
-    if state.own.switches().block {
-        return Answer::refused("policy", "it takes no guests (`mosctl noblock` there lets them in)");
-    }
-    let announced = state.guests.count_announced();
-    if announced >= MAX_ANNOUNCED {
-        return Answer::refused("policy", "too many guests are on their way to it already");
-    }
-    let coming: u64 = state.guests.announced().map(|a| a.bytes).fold(0, u64::saturating_add);
-    let present = Present {
-        guests: (state.guests.all().len() + announced) as u32,
-        bytes: state.guests.all().map(|guest| guest.claimed_bytes()).fold(coming, u64::saturating_add),
-    };
-    if let Some(why) = state.settings.limits.refuse(present, bytes, is_named) {
-        return Answer::refused(LIMITED, why);
-    }
-    if let Some(why) = is_promised(&state, &home, declared, bytes, by_balancer) {
-        return Answer::refused(LIMITED, why);
-    }
-    let keep = (state.own.mem_total_bytes as f64 * KEEP_FREE) as u64;
-    let awaited = state.guests.all().map(|guest| guest.awaited_bytes).fold(coming, u64::saturating_add);
-    let free = state.own.mem_available_bytes.saturating_sub(awaited).saturating_sub(keep);
-    // Before the first look at `/proc`, the node's memory is not known. It will be when the next guest asks.
-    if state.own.mem_total_bytes > 0 && bytes > free {
-        let why = format!("it needs {} MiB and {} MiB are free there", bytes >> 20, free >> 20);
-        return Answer::refused(LIMITED, why);
-    }
-    // Memory retained for guests that have gone home counts as free, and is given back if a new guest needs it.
-    if bytes > free.saturating_sub(state.guests.retained_bytes()) {
-        state.guests.free_retained();
+    if let Some(refusal) = refusal(&mut state, from, declared, bytes, (is_named, by_balancer)) {
+        return refusal;
     }
     if by_balancer && !is_first(&mut state, from) {
         return Answer::refused("policy", SOMEBODY_FIRST);
@@ -101,6 +63,58 @@ pub async fn answer(daemon: &Daemon, from: &str, guest: Coming) -> Answer {
     let told = Told { worked_ms, declared };
     state.guests.announce(token, Announced { at: Instant::now(), home, pid, bytes }, told);
     fits
+}
+
+/// Why this node does not take so many bytes of a job of `from` now, if it does not.
+pub fn refusal(
+    state: &mut State,
+    from: &str,
+    declared: Declared,
+    bytes: u64,
+    (is_named, by_balancer): (bool, bool),
+) -> Option<Answer> {
+    let doubled = state.members.doubled_names();
+    if let Some((name, addresses)) = doubled.get_key_value(from).or(doubled.get_key_value(&state.own.name)) {
+        let addresses = addresses.join(" and ");
+        return Some(Answer::refused(
+            "policy",
+            format!("two nodes are called {name} ({addresses}): name one otherwise"),
+        ));
+    }
+    if state.own.switches().draining {
+        return Some(Answer::refused("policy", "it is being emptied (`mosctl undrain` ends that)"));
+    }
+    if state.own.switches().block {
+        return Some(Answer::refused("policy", "it takes no guests (`mosctl noblock` there lets them in)"));
+    }
+    let announced = state.guests.count_announced();
+    if announced >= MAX_ANNOUNCED {
+        return Some(Answer::refused("policy", "too many guests are on their way to it already"));
+    }
+    let coming: u64 = state.guests.announced().map(|a| a.bytes).fold(0, u64::saturating_add);
+    let present = Present {
+        guests: (state.guests.all().len() + announced) as u32,
+        bytes: state.guests.all().map(|guest| guest.claimed_bytes()).fold(coming, u64::saturating_add),
+    };
+    if let Some(why) = state.settings.limits.refuse(present, bytes, is_named) {
+        return Some(Answer::refused(LIMITED, why));
+    }
+    if let Some(why) = is_promised(state, from, declared, bytes, by_balancer) {
+        return Some(Answer::refused(LIMITED, why));
+    }
+    let keep = (state.own.mem_total_bytes as f64 * KEEP_FREE) as u64;
+    let awaited = state.guests.all().map(|guest| guest.awaited_bytes).fold(coming, u64::saturating_add);
+    let free = state.own.mem_available_bytes.saturating_sub(awaited).saturating_sub(keep);
+    // Before the first look at `/proc`, the node's memory is not known. It will be when the next guest asks.
+    if state.own.mem_total_bytes > 0 && bytes > free {
+        let why = format!("it needs {} MiB and {} MiB are free there", bytes >> 20, free >> 20);
+        return Some(Answer::refused(LIMITED, why));
+    }
+    // Memory retained for guests that have gone home counts as free, and is given back if a new guest needs it.
+    if bytes > free.saturating_sub(state.guests.retained_bytes()) {
+        state.guests.free_retained();
+    }
+    None
 }
 
 const SOMEBODY_FIRST: &str = "another home is changing its load just now";

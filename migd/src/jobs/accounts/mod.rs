@@ -13,7 +13,7 @@ use crate::events::Events;
 use crate::node::processes::Stat;
 use crate::node::unix_ms;
 use crate::node::users::{self, Caller};
-use api::jobs::JobInfo;
+use api::jobs::{DETACHED, JobInfo};
 use api::{ApiError, ErrorKind, MigrationInfo, Response, error};
 use checkpoint::inspect::tree;
 use parking_lot::Mutex;
@@ -55,6 +55,8 @@ pub struct Account {
     exit: Arc<Mutex<exits::Exit>>,
     /// The wait status of the first process, as of the last look.
     wait_status: Option<i32>,
+    /// The job is between two homes, so the end of its processes here need not be its own.
+    is_passing: bool,
 }
 
 impl Account {
@@ -64,7 +66,7 @@ impl Account {
 
     /// What changes only with an event.
     pub fn outline(&self) -> impl std::hash::Hash {
-        (self.info.migrations, self.is_lost, self.wait_status, self.info.user.clone())
+        (self.info.migrations, self.is_lost, self.wait_status, self.is_passing, self.info.user.clone())
     }
 
     /// Takes in the job's processes, as a look at `/proc` has shown them.
@@ -86,7 +88,7 @@ impl Account {
     /// The job's row; `is_over`: it has no process any more.
     fn row(&self, is_over: bool) -> JobInfo {
         let mut info = JobInfo { state: "running".into(), ..self.info.clone() };
-        if !is_over {
+        if !is_over || self.is_passing {
             return info;
         }
         let exit = self.exit();
@@ -118,7 +120,9 @@ impl Accounts {
         for (number, mut account) in saved {
             let first = jobs.processes.get(&account.info.pid);
             if first.is_some_and(|first| first.kept.start_time == account.start_time) {
-                account.exit = self.exits.watch(account.info.pid);
+                (account.exit, account.is_passing) = (self.exits.watch(account.info.pid), false);
+            } else if account.is_passing {
+                continue;
             }
             self.open.insert(number, account);
         }
@@ -127,6 +131,44 @@ impl Accounts {
     /// Whether no account is open.
     pub fn is_empty(&self) -> bool {
         self.open.is_empty()
+    }
+
+    pub fn is_open(&self, number: u64) -> bool {
+        self.open.contains_key(&number)
+    }
+
+    /// Whether a job is changing its home.
+    pub fn is_passing(&self, number: u64) -> bool {
+        self.open.get(&number).is_some_and(|account| account.is_passing)
+    }
+
+    pub fn set_passing(&mut self, number: u64, is_passing: bool) {
+        self.open.entry(number).and_modify(|account| account.is_passing = is_passing);
+    }
+
+    /// Records that a job has left, and is not known to run anywhere.
+    pub fn set_lost(&mut self, number: u64) {
+        self.open.entry(number).and_modify(|account| account.is_lost = true);
+    }
+
+    /// Drops the account of a job that is another home's.
+    pub fn forget(&mut self, number: u64) {
+        self.open.remove(&number);
+    }
+
+    /// The account of a job that runs.
+    pub fn so_far(&self, jobs: &Jobs, number: u64) -> Option<JobInfo> {
+        Some(JobInfo { cpu_ms: jobs.cpu_ms_of(number)?, ..self.open.get(&number)?.row(false) })
+    }
+
+    /// Has the new account of a job that comes from another home go on with the one that it had there.
+    pub fn go_on_with(&mut self, before: &JobInfo) {
+        let Some(Account { info, is_passing, .. }) = self.open.get_mut(&before.id) else { return };
+        let mut nodes = std::mem::take(&mut info.nodes);
+        nodes.extend(before.nodes.iter().filter(|node| **node != info.home).take(MAX_NODES - 1).cloned());
+        let (home, migrations) = (info.home.clone(), before.migrations + 1);
+        *info = JobInfo { home, pid: info.pid, nodes, migrations, ..before.clone() };
+        *is_passing = true;
     }
 
     /// The open accounts, to be saved.
@@ -192,6 +234,7 @@ impl Accounts {
                 (Some(_), _) => account.missed_unix_ms = None,
                 // The next look may show a child that the last process has left behind.
                 (None, None) => account.missed_unix_ms = Some(now_ms),
+                (None, Some(_)) if account.is_passing => {}
                 (None, Some(_)) => {
                     let row = account.row(true);
                     finished.add(&row);
@@ -213,7 +256,11 @@ impl Accounts {
 
     /// The highest number of a job that has ended.
     pub fn last_finished(&self) -> u64 {
-        finished::read(&self.finished.folder).map(|job| job.id).max().unwrap_or(0)
+        finished::read(&self.finished.folder)
+            .map(|job| job.id)
+            .filter(|id| !DETACHED.contains(id))
+            .max()
+            .unwrap_or(0)
     }
 
     /// Takes in a move that has ended, or the loss of a process.
@@ -246,8 +293,8 @@ fn quoted(word: &str) -> String {
 /// The choice of jobs for a list, as [`api::Request::Jobs`] describes it.
 #[derive(Debug)]
 pub struct Choice {
-    /// The earliest end, Unix time in ms.
-    pub since_ms: u64,
+    /// The earliest end, Unix time in ms. `None`: only jobs that run.
+    pub since_ms: Option<u64>,
     /// Other users' jobs too.
     pub all: bool,
     /// The name or number of the jobs.
@@ -280,7 +327,11 @@ pub async fn list(daemon: &Daemon, caller: Caller, choice: Choice) -> Result<Res
     let listed = tokio::task::spawn_blocking(move || {
         // An account may have been closed since the lock was released.
         let known: HashSet<(u64, u64)> = open.iter().map(|job| (job.id, job.started_unix_ms)).collect();
-        let closed = finished::read(&folder).filter(|job| !known.contains(&(job.id, job.started_unix_ms)));
+        let closed = choice
+            .since_ms
+            .into_iter()
+            .flat_map(|_| finished::read(&folder))
+            .filter(|job| !known.contains(&(job.id, job.started_unix_ms)));
         choose(closed.chain(open), caller, &choice)
     });
     listed.await.map_err(|why| {
@@ -292,7 +343,7 @@ fn choose(all: impl Iterator<Item = JobInfo>, caller: Caller, choice: &Choice) -
     let is_own = |job: &JobInfo| caller.is_root() || job.uid == caller.uid;
     let is_wanted = |job: &JobInfo| {
         (choice.all || is_own(job))
-            && (job.ended_unix_ms == 0 || job.ended_unix_ms >= choice.since_ms)
+            && (job.ended_unix_ms == 0 || choice.since_ms.is_some_and(|since| job.ended_unix_ms >= since))
             && choice.job.as_ref().is_none_or(|name| *name == job.job || *name == job.id.to_string())
     };
     let size = |job: &JobInfo| job.command.len() + job.cwd.len() + job.stdout.len() + job.stderr.len();

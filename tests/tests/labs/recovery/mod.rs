@@ -7,5 +7,6 @@ mod cuts;
 mod daily_commands;
 mod fault_matrix;
 mod faults;
+mod homes;
 mod instalments;
 mod rounds;

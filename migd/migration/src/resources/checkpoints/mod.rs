@@ -21,7 +21,7 @@ mod pipes;
 pub mod relay;
 mod restart;
 pub mod standby;
-mod subject;
+pub(crate) mod subject;
 mod writer;
 
 use crate::job::host_link::HostLink;

@@ -91,7 +91,8 @@ impl AtHome {
 
     /// Takes the lease of an installed file. `false`: the file needs the guard.
     fn lease(&mut self, file: BorrowedFd<'_>) -> bool {
-        let Some(id) = id_of(file).ok().filter(|_| homefs::is_installed(&name_of(file))) else {
+        let Some(id) = id_of(file).ok().filter(|_| checkpoint::inspect::ties::is_installed(&name_of(file)))
+        else {
             return false;
         };
         if self.leases.contains_key(&id) {

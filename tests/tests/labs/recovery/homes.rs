@@ -1,0 +1,227 @@
+//! Detached jobs, and their changes of home.
+
+use systest::lab::{Lab, Ran, wait_until};
+
+/// Counts through a pipe until the file `end` is there, and then tells whether its PID has changed.
+const COUNTER: &str = r#"sh -c 'first=$(cut -d" " -f4 /proc/self/stat)
+    { n=0; until [ -e end ]; do n=$((n + 1)); echo $n; sleep 0.02; done; } | cat
+    [ $first = $(cut -d" " -f4 /proc/self/stat) ] && exit 3'"#;
+
+/// A lab with a shared folder for everybody. `None`: its nodes have a file system that tells no watcher of changes.
+fn lab(nodes: u32) -> Option<Lab> {
+    systest::can_run_labs().then_some(())?;
+    let lab = Lab::still(nodes, &["--shared", "/data"]);
+    lab.sh("node1", "chmod 777 /data").ok();
+    if !lab.sh("node1", "findmnt -n -t overlay,btrfs").stdout.is_empty() {
+        systest::skip("no job gets another home where a file system tells no watcher of changes");
+        return None;
+    }
+    Some(lab)
+}
+
+fn as_user(lab: &Lab, node: &str, script: &str) -> Ran {
+    lab.sh_as(&lab.user(), node, &format!("cd /data; {script}"))
+}
+
+/// Starts the counter as the job `count`. Returns its number.
+fn start_counter(lab: &Lab) -> String {
+    let number = as_user(lab, "node1", &format!("mosrun --detach -J count -o log {COUNTER}")).ok();
+    await_counting(lab, "node1");
+    number.trim().into()
+}
+
+fn await_counting(lab: &Lab, node: &str) {
+    let lines = lab.sh(node, "wc -l </data/log").ok();
+    lab.until(node, &format!("[ $(wc -l </data/log) -gt {} ]", lines.trim()));
+}
+
+/// Ends the counter, which must have written each line once, and have left nothing else.
+fn end_counter(lab: &Lab, node: &str) {
+    await_counting(lab, node);
+    assert_eq!(as_user(lab, node, "touch end; mosctl wait job:count").status, 3, "{}", lab.log(node));
+    assert_eq!(as_user(lab, node, "seq $(wc -l <log) | cmp - log && ls -A").ok(), "end\nlog\n");
+}
+
+#[test]
+fn a_detached_job_has_files_for_its_streams_and_a_status_on_each_node() {
+    let lab = still_lab!(2);
+    let script = "cd /srv; echo an older output >both
+        mosctl wait job:$(mosrun --detach -o both -e ./both sh -c 'cat; echo out; echo error >&2; exit 7' 5>&1); echo $?
+        mosctl wait job:$(mosrun --detach -J away --on node2 -e errors sh -c 'echo usual; kill $$'); echo $?; cat both mosrun-*.out";
+    assert_eq!(lab.sh("node1", script).ok(), "7\n143\nout\nerror\nusual\n");
+    assert_eq!(lab.sh("node2", "mosctl wait job:away").status, 143);
+    lab.sh("node2", "mosctl wait job:other").fails(125, "there is no job other");
+
+    lab.sh("node1", "cd /srv; mosrun --detach no-such-program").fails(127, "cannot run no-such-program");
+    lab.sh("node1", "cd /srv; mosrun --detach -o missing/out true")
+        .fails(125, "missing/out cannot be written");
+    lab.sh("node1", "cd /srv; mosrun --detach -m 900T -o both true").fails(125, "mosrun: ");
+    assert_eq!(
+        lab.sh("node1", "cd /srv; cat both mosrun-*.out; ls mosrun-* | wc -l").ok(),
+        "out\nerror\nusual\n1\n"
+    );
+}
+
+#[test]
+fn a_job_outlives_a_reboot_of_each_node_with_its_number_and_account() {
+    let Some(lab) = lab(3) else { return };
+    let number = start_counter(&lab);
+    lab.migrate("count", "node3");
+    for (node, other) in [("node1", "node2"), ("node2", "node3"), ("node3", "node1")] {
+        lab.sh(other, &format!("mosctl evacuate {node}")).ok();
+        lab.verb("kill", &[node]).ok();
+        await_counting(&lab, other);
+        lab.verb("restart", &[node]).ok();
+        lab.await_up(node, 3);
+        lab.sh(node, "mosctl undrain here").ok();
+        ["node1", "node2", "node3"].into_iter().for_each(|node| lab.await_up(node, 3));
+    }
+    end_counter(&lab, "node3");
+    let listed = lab.json("node3", &format!("mosctl jobs --cluster --json {number}"));
+    let [job] = &listed.as_array().expect("a list")[..] else { panic!("{listed}") };
+    assert!(job["job"] == "count" && job["cwd"] == "/data" && job["migrations"].as_u64() >= Some(4), "{job}");
+}
+
+#[test]
+fn a_job_of_roots_is_waited_for_through_its_homes_and_gets_each_signal_once() {
+    let Some(lab) = lab(2) else { return };
+    let program = "$| = 1; $SIG{USR1} = sub { print qq(signal\\n) }; $SIG{TERM} = sub { exit 5 }; print qq(ready\\n); sleep 1 while 1";
+    let number = lab.sh("node1", &format!("cd /data; mosrun --detach -o log perl -e '{program}'")).ok();
+    let job = format!("job:{}", number.trim());
+    let waiting = lab.start("node1", &format!("mosctl wait {job}"));
+    lab.until("node1", "grep ready /data/log");
+    for (asker, to) in [("node2", "node2"), ("node2", "node1"), ("node1", "node2")] {
+        assert!(
+            lab.sh(asker, &format!("mosctl rehome {job} {to}"))
+                .ok()
+                .contains(&format!("has its home on {to}"))
+        );
+    }
+    lab.sh("node1", &format!("mosctl kill -s USR1 {job}")).ok();
+    lab.until("node1", "grep signal /data/log");
+    lab.sh("node1", &format!("mosctl kill {job}")).ok();
+    assert_eq!(waiting.end().status, 5);
+    assert_eq!(lab.sh("node1", "cat /data/log").ok(), "ready\nsignal\n");
+}
+
+#[test]
+fn each_tie_is_named_and_its_job_runs_on() {
+    let Some(lab) = lab(2) else { return };
+    let jobs = [
+        ("closed", "", "echo >/tmp/closed", "it has written /tmp/closed"),
+        ("away", "--on node2", "echo >/tmp/away", "it has written /tmp/away"),
+        ("reads", "", "exec 3</etc/passwd", "it has opened /etc/passwd"),
+        ("folder", "", "cd /tmp", "it works in /tmp"),
+        ("lock", "", "exec 3>held; flock 3", "lock (write) on /data/held"),
+        ("orphan", "", "(sleep 600 &)", "has lost its parent"),
+        ("saved", "-A 1h -C c", "true", "it has checkpoints"),
+        ("kept", "-j node1", "true", "runs only on node1"),
+    ];
+    for (name, options, tie, _) in jobs {
+        let script = format!("{tie}; touch /data/{name}; exec sleep 600");
+        as_user(&lab, "node1", &format!("mosrun --detach -J {name} {options} -o /dev/null sh -c '{script}'"))
+            .ok();
+        lab.until("node1", &format!("test -e /data/{name}"));
+    }
+    let _plain = lab.start_job("plain", "mosrun -J plain sleep 600");
+    as_user(&lab, "node1", "mosctl evacuate here").fails(3, "root");
+    lab.sh_as("nobody", "node1", "mosctl rehome job:closed node2").fails(3, "not yours");
+    let ran = lab.sh("node2", "mosctl evacuate node1");
+    ran.fails(4, "job plain: it was not started with `mosrun --detach`");
+    for (name, .., why) in jobs {
+        let line = ran.stderr.lines().find(|line| line.contains(&format!("job {name}: ")));
+        assert!(line.is_some_and(|line| line.contains(why)), "{name}: {}", ran.stderr);
+    }
+    assert_eq!(lab.sh("node1", "ls -A /data | grep -c rehome; mosctl jobs | grep -c running").ok(), "0\n9\n");
+    as_user(
+        &lab,
+        "node1",
+        "rm /tmp/closed /tmp/away; mosctl rehome job:closed node2 && mosctl rehome job:away best",
+    )
+    .ok();
+}
+
+#[test]
+fn installed_files_have_to_be_equal_and_need_not_be_the_same() {
+    let Some(lab) = lab(2) else { return };
+    // The table is longer than what an image compares of other files, and differs in one byte at first.
+    let install = "mount -t tmpfs own /usr/local/share; seq 400000 >/usr/local/share/table";
+    lab.sh("node1", install).ok();
+    lab.sh(
+        "node2",
+        &format!("{install}; printf x | dd of=/usr/local/share/table bs=1 seek=70000 conv=notrunc"),
+    )
+    .ok();
+    let program = "import mmap, os, time
+table = mmap.mmap(os.open('/usr/local/share/table', os.O_RDONLY), 0, prot=mmap.PROT_READ)
+print('ready', flush=True)
+while not os.path.exists('end'): time.sleep(0.02)
+print(len(table[:].split()))";
+    as_user(&lab, "node1", &format!("mosrun --detach -J table -o log python3 -c \"{program}\"")).ok();
+    lab.until("node1", "grep ready /data/log");
+    as_user(&lab, "node1", "mosctl rehome job:table node2")
+        .fails(4, "/usr/local/share/table has other contents");
+    lab.sh("node2", "seq 400000 >/usr/local/share/table").ok();
+    let script = "mosctl rehome job:table node2 >/dev/null && touch end && mosctl wait job:table && cat log";
+    assert_eq!(as_user(&lab, "node1", script).ok(), "ready\n400000\n");
+}
+
+/// Begins to give the counter to node 2, whose restore stands still until the test ends or continues it. Returns the command, and the
+/// restore's PID.
+fn begin_handover(lab: &Lab) -> (systest::lab::Running, String) {
+    let stop = "#!/bin/sh\n[ $1 != restore ] || kill -STOP $$; exec /tmp/migckpt \"$@\"";
+    let wrap = format!(
+        "real=$(command -v migckpt); cp $real /tmp; echo '{stop}' >/tmp/stop; chmod 755 /tmp/stop; mount --bind /tmp/stop $real"
+    );
+    lab.sh("node2", &wrap).ok();
+    let asking = lab.start("node1", "mosctl rehome job:count node2");
+    (asking, lab.until("node2", "pgrep -r T -f 'migckpt restor[e]'").trim().into())
+}
+
+#[test]
+fn a_job_stays_if_its_new_home_dies() {
+    let Some(lab) = lab(2) else { return };
+    start_counter(&lab);
+    let (asking, _) = begin_handover(&lab);
+    lab.sh("node1", "mosctl kill job:count").fails(1, "it is changing its home");
+    lab.verb("kill", &["node2"]).ok();
+    asking.end().fails(4, "keeps its home");
+    end_counter(&lab, "node1");
+}
+
+#[test]
+fn a_job_goes_on_at_its_new_home_if_the_old_one_dies() {
+    let Some(lab) = lab(2) else { return };
+    start_counter(&lab);
+    let (_asking, restore) = begin_handover(&lab);
+    lab.verb("kill", &["node1"]).ok();
+    lab.sh("node2", &format!("kill -CONT {restore}")).ok();
+    await_counting(&lab, "node2");
+    lab.sh("node2", "rm -r /data/.mos-rehome-*").ok();
+    end_counter(&lab, "node2");
+}
+
+#[test]
+fn one_copy_runs_if_the_old_homes_daemon_is_killed() {
+    let Some(lab) = lab(2) else { return };
+    start_counter(&lab);
+    let (_asking, restore) = begin_handover(&lab);
+    lab.verb("restart", &["--daemon", "node1"]).ok();
+    await_counting(&lab, "node1");
+    lab.sh("node2", &format!("kill -CONT {restore}")).ok();
+    wait_until("the end of the restore", || lab.sh("node2", "pgrep -x migckpt").status == 1);
+    lab.until("node1", "mosctl status");
+    end_counter(&lab, "node1");
+}
+
+#[test]
+fn one_copy_runs_if_the_dump_is_killed() {
+    let Some(lab) = lab(2) else { return };
+    start_counter(&lab);
+    let (asking, restore) = begin_handover(&lab);
+    lab.sh("node1", "pkill -KILL -x migckpt").ok();
+    lab.sh("node2", &format!("kill -CONT {restore}")).ok();
+    asking.end().ok();
+    lab.sh("node2", "rm -r /data/.mos-rehome-*").ok();
+    end_counter(&lab, "node2");
+}
