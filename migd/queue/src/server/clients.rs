@@ -24,6 +24,8 @@ fn all_of(target: Target) -> Filter {
 impl Service {
     /// Serves a user of a node until either side ends.
     pub async fn serve(&self, stream: Stream, owner: Owner, node: &str) -> io::Result<()> {
+        // The user may name a node that has joined a moment ago.
+        self.introduce_members();
         let ((answers, mut answered), (reader, mut writer)) =
             (mpsc::unbounded_channel(), tokio::io::split(stream));
         let client = Client { owner: Arc::new(owner), node: node.into(), answers };

@@ -4,11 +4,13 @@ use super::disk::Disk;
 use super::{Event, Inheritance, Rules, Server, jobs};
 use crate::link::{self, Caller, Report, Stream};
 use crate::store::{Location, Store};
-use crate::{Cluster, Later};
+use crate::{Cluster, Later, Members};
 use anyhow::Result;
 use loadsched::queue::Usage;
+use parking_lot::Mutex;
 use setup::config::Config;
 use std::collections::{BTreeSet, HashMap};
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 use tokio::sync::{Semaphore, mpsc, oneshot};
@@ -30,6 +32,9 @@ pub struct Service {
     pub(super) events: mpsc::UnboundedSender<Event>,
     location: Location,
     readers: Arc<Semaphore>,
+    cluster: Arc<dyn Cluster>,
+    /// The nodes of which the server has been told.
+    addresses: Arc<Mutex<HashMap<String, IpAddr>>>,
 }
 
 fn now_ms() -> u64 {
@@ -81,8 +86,14 @@ impl Service {
         tracing::info!(epoch, jobs = inheritance.jobs.len(), "this node serves the queue");
         let rules = Rules::new(&config.name, &config.shared, &config.queue);
         let server = Server::new(rules, inheritance, |meta| Disk::new(meta, batches), now_ms());
-        let service = Service { events, location, readers: Arc::new(Semaphore::new(READERS)) };
-        let members = service.clone().follow_members(cluster, dial, epoch);
+        let service = Service {
+            events,
+            location,
+            readers: Arc::new(Semaphore::new(READERS)),
+            cluster,
+            addresses: Arc::default(),
+        };
+        let members = service.clone().follow_members(dial, epoch);
         tokio::spawn(async move {
             tokio::select! { () = run(server, arrivals) => {}, () = members => {} }
         });
@@ -108,19 +119,24 @@ impl Service {
         told.await?
     }
 
-    async fn follow_members(self, cluster: Arc<dyn Cluster>, dial: Dial, epoch: u64) {
-        let (mut links, mut known) = (JoinSet::new(), HashMap::new());
+    /// Tells the server of the nodes that are new. Returns all members.
+    pub(super) fn introduce_members(&self) -> Members {
+        let (members, mut addresses) = (self.cluster.members(), self.addresses.lock());
+        for (name, address) in &members.up {
+            if addresses.insert(name.clone(), address.ip()) != Some(address.ip()) {
+                let _ = self.events.send(Event::Address(name.clone(), address.ip()));
+            }
+        }
+        members
+    }
+
+    async fn follow_members(self, dial: Dial, epoch: u64) {
+        let (mut links, mut linked) = (JoinSet::new(), BTreeSet::new());
         loop {
-            let members = cluster.members();
+            let members = self.introduce_members();
             let names: Vec<String> = members.up.iter().map(|(name, _)| name.clone()).collect();
-            for (name, address) in &members.up {
-                let before = known.insert(name.clone(), address.ip());
-                if before != Some(address.ip()) {
-                    let _ = self.events.send(Event::Address(name.clone(), address.ip()));
-                }
-                if before.is_none() {
-                    links.spawn(self.clone().keep_link(Arc::clone(&dial), name.as_str().into(), epoch));
-                }
+            for name in names.iter().filter(|name| linked.insert(name.to_string())) {
+                links.spawn(self.clone().keep_link(Arc::clone(&dial), name.as_str().into(), epoch));
             }
             let _ = self.events.send(Event::Members(names, members.up.len() * 2 > members.known));
             sleep(Duration::from_secs(1)).await;
@@ -151,7 +167,7 @@ impl Service {
         let (orders, outgoing) = mpsc::unbounded_channel();
         let report = |report| drop(self.events.send(Event::Report(Arc::clone(node), report)));
         let _ = self.events.send(Event::Link(node.to_string(), Some((orders, hello))));
-        let heard = parking_lot::Mutex::new(Instant::now());
+        let heard = Mutex::new(Instant::now());
         let silence = async {
             while heard.lock().elapsed() < DIAL_LIMIT {
                 sleep(DIAL_PAUSE).await;
