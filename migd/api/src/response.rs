@@ -50,7 +50,7 @@ pub enum Response {
     Rehomed {
         /// The jobs that have another home.
         moved: Vec<jobs::NewHome>,
-        /// What would end with the node, and why it stays.
+        /// The jobs and guests that would end with the node, each with the reason why it stays.
         staying: Vec<Blocker>,
     },
     /// Answers [`Request::Explain`].

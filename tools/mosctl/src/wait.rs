@@ -23,6 +23,8 @@ struct Found {
     jobs: Vec<JobInfo>,
     /// Why a node has not answered.
     silent: Option<ApiError>,
+    /// A node that has not answered, and that nobody has emptied before.
+    failed: Option<String>,
 }
 
 /// Waits for the job that `what` names. `home`: the only node on which to look for it.
@@ -48,7 +50,17 @@ pub fn main(socket: &Socket, what: &str, home: Option<&str>, json: bool) -> Exit
 }
 
 fn wait(socket: &Socket, name: &str, home: Option<&str>) -> Result<JobInfo, ApiError> {
-    let mut job = choose(name, search(&mut socket.connect()?, name, home)?)?;
+    let mut found = search(&mut socket.connect()?, name, home)?;
+    let failed = found.failed.take().filter(|_| api::is_job_name(name));
+    let mut job = choose(name, found)?;
+    if let Some(node) = failed.filter(|_| job.state != "running") {
+        let (what, why) = (
+            format!("it is not clear which job:{name} is meant"),
+            format!("one has ended, and node {node}, which does not answer, may have a later one"),
+        );
+        let next = format!("for the one that has ended, add --home {}", job.home);
+        return Err(output::error(ErrorKind::NodeDown, &what, &why, &next));
+    }
     let (mut pause, mut seen) = (PAUSES.0, Instant::now());
     while job.state == "running" {
         std::thread::sleep(pause);
@@ -80,21 +92,24 @@ fn ask(
 
 fn search(client: &mut Client, job: &str, home: Option<&str>) -> Result<Found, ApiError> {
     let homes = match home.or((!is_known_everywhere(job)).then_some("here")) {
-        Some(home) => vec![home.to_string()],
-        None => cluster::snapshot(client)?.nodes.into_iter().map(|node| node.name).collect(),
+        Some(home) => vec![(home.to_string(), false)],
+        None => cluster::snapshot(client)?.nodes.into_iter().map(|node| (node.name, node.draining)).collect(),
     };
     let mut found = Found::default();
-    for home in homes {
+    for (home, is_drained) in homes {
         match ask(client, &home, job, None) {
             Ok(jobs) => found.jobs.extend(jobs),
-            Err(error) => found.silent = Some(error),
+            Err(error) => {
+                found.silent = Some(error);
+                found.failed = found.failed.or((!is_drained).then_some(home));
+            }
         }
     }
     Ok(found)
 }
 
 /// The job that runs, or else the one that has ended last.
-fn choose(name: &str, Found { jobs, silent }: Found) -> Result<JobInfo, ApiError> {
+fn choose(name: &str, Found { jobs, silent, .. }: Found) -> Result<JobInfo, ApiError> {
     let running = jobs.iter().filter(|job| job.state == "running");
     let running: BTreeSet<_> = running.map(|job| (job.id, job.started_unix_ms)).collect();
     if running.len() > 1 {

@@ -38,7 +38,10 @@ fn await_counting(lab: &Lab, node: &str) {
 /// Ends the counter, which must have written each line once, and have left nothing else.
 fn end_counter(lab: &Lab, node: &str) {
     await_counting(lab, node);
-    assert_eq!(as_user(lab, node, "touch end; mosctl wait job:count").status, 3, "{}", lab.log(node));
+    // The name would be in doubt beside a dead node.
+    let number = "$(mosctl jobs --cluster count 2>/dev/null | sed -n 's/.*, number \\([0-9]*\\) .*/\\1/p')";
+    let script = format!("job=job:{number}; touch end; mosctl wait $job");
+    assert_eq!(as_user(lab, node, &script).status, 3, "{}", lab.log(node));
     assert_eq!(as_user(lab, node, "seq $(wc -l <log) | cmp - log && ls -A").ok(), "end\nlog\n");
 }
 
@@ -60,6 +63,21 @@ fn a_detached_job_has_files_for_its_streams_and_a_status_on_each_node() {
         lab.sh("node1", "cd /srv; cat both mosrun-*.out; ls mosrun-* | wc -l").ok(),
         "out\nerror\nusual\n1\n"
     );
+}
+
+#[test]
+fn the_status_of_an_earlier_job_is_not_told_for_one_on_a_dead_node() {
+    let lab = still_lab!(3);
+    lab.sh("node1", "mosctl wait job:$(mosrun --detach -J sim -o /dev/null true)").ok();
+    lab.sh("node1", "mosctl evacuate node3").ok();
+    lab.until("node1", "mosctl nodes | grep drain");
+    lab.verb("kill", &["node3"]).ok();
+    lab.await_up("node1", 2);
+    lab.sh("node1", "mosctl wait job:sim").ok();
+    lab.sh("node2", "mosrun --detach -J sim -o /dev/null sleep 600").ok();
+    lab.verb("kill", &["node2"]).ok();
+    lab.sh("node1", "mosctl wait job:sim").fails(125, "node node2, which does not answer");
+    lab.sh("node1", "mosctl wait job:sim --home node1").ok();
 }
 
 #[test]
