@@ -5,7 +5,7 @@ use crate::stop::{Ending, tell};
 use api::{ApiError, ErrorKind};
 use command_line::arguments::Common;
 use command_line::output;
-use queue_api::{Details, Program, Target};
+use queue_api::{Details, Entry, Program, Target};
 use std::collections::{HashMap, HashSet};
 use std::fs::File;
 use std::io::{self, Seek, SeekFrom, Write};
@@ -30,7 +30,10 @@ pub fn print(common: &Common, target: &Target, follows: bool) -> Ending {
             return Ok(0);
         }
         let is_last = !follows || details.entries.iter().all(|entry| entry.state.has_ended());
-        printer.has_headings |= files.iter().filter(|(_, is_errors)| !is_errors).count() > 1;
+        // Each task that has yet to start brings a file.
+        let is_to_come = |entry: &&Entry| follows && entry.started_ms.is_none() && !entry.state.has_ended();
+        let to_come = details.entries.iter().filter(is_to_come).count();
+        printer.has_headings |= to_come + files.iter().filter(|(_, is_errors)| !is_errors).count() > 1;
         let mut failure: Option<ApiError> = None;
         for (path, is_errors) in &files {
             if let Err(error) = printer.go_on(path, *is_errors) {
