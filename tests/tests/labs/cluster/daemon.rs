@@ -33,6 +33,8 @@ fn a_program_in_the_background_is_the_jobs_and_a_drained_node_stays_drained() {
     assert!(late.status == 1 && !late.stderr.contains("runs on"), "{}", late.stderr);
     // Other users see the program that runs, but not its arguments.
     let user = lab.user();
+    // The list has the deputy's name until the daemon's next look.
+    wait_until("its program", || lab.job("node1", "other").is_some_and(|job| job["command"] == "sleep 600"));
     let seen = lab.sh_as(&user, "node1", "mosps -a --json").ok();
     assert!(seen.contains("sleep") && !seen.contains("600"), "{seen}");
 }
