@@ -40,6 +40,9 @@ enum Role {
     /// Processes of the batch queue
     #[command(hide = true, subcommand)]
     Queue(Queue),
+    /// A file system with a chosen device number; started by mount(8)
+    #[command(hide = true)]
+    Mount(crate::mount::MountArgs),
 }
 
 #[derive(Subcommand)]
@@ -94,6 +97,7 @@ pub fn main() -> ExitCode {
     let is_daemon = cli.command.is_none();
     let result = match cli.command {
         Some(Role::Queue(Queue::Launcher(args))) => launcher(args),
+        Some(Role::Mount(args)) => crate::mount::main(args),
         None | Some(Role::Store(_) | Role::Queue(Queue::Gate { .. })) => {
             crate::daemon::main(cli.settings, cli.config)
         }

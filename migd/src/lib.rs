@@ -29,6 +29,7 @@ mod daemon;
 mod events;
 mod guests;
 mod jobs;
+mod mount;
 mod moves;
 mod node;
 mod port;

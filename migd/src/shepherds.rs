@@ -67,7 +67,9 @@ pub fn start(
     let key = config.key.to_string_lossy();
     let control = control.to_string_lossy();
     let words = ["migd", "shepherd", role, "--name", &config.name, "--key", &key, "--control", &control];
-    let words: Vec<&str> = words.iter().chain(more).copied().collect();
+    let shared =
+        config.shared.iter().filter_map(|folder| folder.to_str()).flat_map(|folder| ["--shared", folder]);
+    let words: Vec<&str> = words.iter().chain(more).copied().chain(shared).collect();
     let pid = match fork(&words, session) {
         Ok(pid) => pid,
         Err(error) => {

@@ -15,8 +15,8 @@ mod terminals;
 
 pub use bpf::vm_flags;
 pub use descriptors::{
-    close_range, epoll, fd, file_owner, inotify, message_queue, pipe, recorder, rw_flags, signalfd, statx,
-    stdio, timerfd, uring,
+    close_range, epoll, fanotify, fd, file_owner, inotify, message_queue, pipe, recorder, rw_flags, signalfd,
+    statx, stdio, timerfd, uring,
 };
 pub use files::{
     dirents, file_handle, file_identity, file_lock, file_system, fuse_device, in_root, mounts, path_call,

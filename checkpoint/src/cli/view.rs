@@ -302,7 +302,9 @@ fn kind_of(kind: &FileKind) -> (&'static str, String) {
         FileKind::PtyMaster { index } => ("terminal", format!("the master of /dev/pts/{index}")),
         FileKind::PtySlave { index } => ("terminal", format!("/dev/pts/{index}, of the image")),
         FileKind::Socket { what } => ("socket", what.clone()),
-        FileKind::Foreign { handle } => ("foreign", format!("handle {handle}")),
+        FileKind::Foreign { handle } | FileKind::Twin { handle, .. } => {
+            ("foreign", format!("handle {handle}"))
+        }
         FileKind::Unsupported { what } => ("other", what.clone()),
     }
 }

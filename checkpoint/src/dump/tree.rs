@@ -133,6 +133,10 @@ impl FrozenTree {
         self.members.iter().map(|member| &member.tracee)
     }
 
+    pub fn tracees_mut(&mut self) -> impl Iterator<Item = &mut Tracee> {
+        self.members.iter_mut().map(|member| &mut member.tracee)
+    }
+
     /// The processes without the rest, in the order of [`Self::tracees`].
     pub fn into_tracees(self) -> Vec<Tracee> {
         self.members.into_iter().map(|member| member.tracee).collect()

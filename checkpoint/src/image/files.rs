@@ -293,6 +293,14 @@ pub enum FileKind {
     Uring(Box<linux::uring::Uring>),
     /// A list of mappings in `/proc` that is being read. Only guests on their way home have it.
     Maps(linux::proc::bookmark::Bookmark),
+    /// A file of a shared folder, which a host opens by its name if it has the folder. Otherwise it is [`FileKind::Foreign`]. Only
+    /// processes on their way to a host have it.
+    Twin {
+        /// Home's number for its own open file.
+        handle: u64,
+        /// Home's open file may have locks, and so has to stay open.
+        is_locked: bool,
+    },
 }
 
 impl OpenFile {

@@ -186,6 +186,10 @@ pub struct MigrationInfo {
     /// Memory that came after the process had started to run at the target; absent: none.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub post_copy: Option<Box<PostCopyInfo>>,
+    /// The shared folders that the process uses on its host's own mounts.
+    pub direct_folders: Vec<String>,
+    /// The shared folders that it reaches through home, each with the reason.
+    pub through_home: Vec<String>,
     /// The reason why the migration failed.
     pub error: Option<String>,
     /// The end of the migration, Unix time in milliseconds.

@@ -12,6 +12,7 @@ pub mod intake;
 pub mod priority;
 pub mod process;
 pub mod room;
+pub mod shared_folder;
 
 use linux::proc::status::Status;
 use nix::sched::CpuSet;

@@ -56,6 +56,11 @@ impl Users {
         self.0.iter().map(|creds| Rights::of(creds).person).collect()
     }
 
+    /// The credentials of all processes, if they have one user and one group.
+    pub fn only(&self) -> Option<&CredsImage> {
+        self.0.first().filter(|_| self.0.len() == 1)
+    }
+
     /// The rights of the first process.
     pub fn first(&self) -> Result<Rights, Errno> {
         self.0.first().map(Rights::of).ok_or(Errno::EACCES)

@@ -18,6 +18,7 @@ pub fn examine(daemon: &Daemon) -> Vec<DoctorCheck> {
     checks.extend(daemon.lock().members.trouble_checks());
     checks.push(children(daemon));
     checks.push(guests(daemon));
+    checks.extend(super::shared_folders::examine(&daemon.config.shared));
     checks.push(speed(daemon));
     checks
 }

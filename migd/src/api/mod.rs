@@ -9,6 +9,7 @@ mod moving;
 pub mod page;
 pub mod server;
 pub mod settings;
+mod shared_folders;
 pub mod signals;
 pub mod verbs;
 mod views;

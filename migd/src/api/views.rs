@@ -86,8 +86,8 @@ fn hide_command(process: &mut ProcessInfo) {
 
 /// Hides from other users why a process did not move: the reason may name its files.
 pub fn hide_reason(migration: &mut MigrationInfo, caller: Caller) {
-    if !caller.is_root() && migration.uid != caller.uid && migration.error.is_some() {
-        migration.error = Some(HIDDEN.into());
+    if !caller.is_root() && migration.uid != caller.uid {
+        migration.error.iter_mut().chain(&mut migration.through_home).for_each(|why| *why = HIDDEN.into());
     }
 }
 

@@ -37,6 +37,11 @@ pub fn view(state: &State, nodes: &[NodeInfo], new: Option<u64>) -> Cluster {
             Part::LetsGo => loadsched::Process { demand: process.demand.value(), ..alone },
             Part::Alone => alone,
         };
+        if matches!(families.part(process.kept.pid), Part::Leads | Part::Alone)
+            && is_worth_a_try(state, process)
+        {
+            (seen.home_calls_per_sec, seen.home_io_bytes_per_sec) = (0.0, 0);
+        }
         heed_effort(&mut seen, process, &seen_nodes);
         Some(seen)
     });
@@ -154,6 +159,16 @@ fn follower(
         seen.held.get_or_insert(why);
     }
     seen
+}
+
+/// Whether a job may need no home for its work on files. Home cannot see which files these are, so a whole job that works in a shared folder
+/// leaves once as if it had none. Its host's counts bring it back if that was wrong.
+fn is_worth_a_try(state: &State, first: &Process) -> bool {
+    let pid = first.kept.pid;
+    first.home_calls.works_in_shared()
+        && first.kept.migrations == 0
+        && state.jobs.plan_of(pid).is_none()
+        && state.jobs.relatives(pid).is_empty()
 }
 
 /// Corrects the needs of a process or family that the balancer has sent away by its host's counts. Home's estimate may have been

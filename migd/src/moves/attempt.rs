@@ -7,6 +7,9 @@ use super::{Cause, Wish, gather, vacancies};
 use crate::Daemon;
 use api::move_options::Manner;
 use api::{ApiError, ErrorKind, error};
+use checkpoint::deputy::WITNESS_NAME;
+use checkpoint::inspect::tree;
+use linux::proc::status::Status;
 use migration::record;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -81,6 +84,7 @@ async fn attempt(daemon: &Arc<Daemon>, id: u64, root: i32, wish: &Wish) -> Resul
     };
     let (dry_run, is_restless, is_plain) = (wish.dry_run, is_restless(daemon, id), is_plain == Some(true));
     let relatives = daemon.lock().jobs.relatives(wish.pid);
+    let is_whole_job = !daemon.config.shared.is_empty() && is_whole_job(daemon, wish.pid);
     let is_client = daemon.lock().jobs.is_client(wish.pid);
     let order = HomeOrder::Move {
         id,
@@ -91,6 +95,7 @@ async fn attempt(daemon: &Arc<Daemon>, id: u64, root: i32, wish: &Wish) -> Resul
         is_restless,
         is_plain,
         relatives,
+        is_whole_job,
         is_client,
     };
     // A shepherd that has just brought the process home is still there, and ends before it reads the order. Then
@@ -156,4 +161,23 @@ async fn outcome_of<T>(
         }
     }
     None
+}
+
+/// Whether all processes of a job descend from `root` at this moment. The daemon's own figures may be a second old.
+pub fn is_whole_job(daemon: &Daemon, root: i32) -> bool {
+    let (known, newborns): (Vec<i32>, Vec<i32>) = {
+        let jobs = &daemon.lock().jobs;
+        let is_its = |pid| jobs.job_of(pid).map(|job| job.number) == jobs.job_of(root).map(|job| job.number);
+        let newborns = daemon.lineage.newborns(jobs).into_iter().filter(|(_, known)| is_its(*known));
+        (
+            jobs.all().map(|one| one.kept.pid).filter(|pid| is_its(*pid)).collect(),
+            newborns.map(|(pid, _)| pid).collect(),
+        )
+    };
+    // A witness descends from a job, and is no part of it. Its shepherd traces it until it has its name.
+    let is_free = |pid: &i32| Status::read(*pid).is_ok_and(|status| status.decimal("TracerPid") == Some(0));
+    let is_jobs = |pid| linux::proc::text(pid, "comm").is_ok_and(|name| name.trim_end() != WITNESS_NAME);
+    let family = tree::descendants(root);
+    let mut all = known.into_iter().chain(newborns.into_iter().filter(is_free));
+    all.all(|pid| family.contains(&pid) || !is_jobs(pid) || !checkpoint::tracee::goes_on(pid))
 }

@@ -198,6 +198,14 @@ async fn carry_out(daemon: &Arc<Daemon>, id: u64, root: i32, wish: Wish) -> Resu
         false if found.kind == ErrorKind::NodeDown => found,
         false => error(ErrorKind::Failed, found.what, "it has ended", "nothing: the process is gone"),
     });
+    // A process may have lost its parent while the memory was copied, and so have stayed.
+    let has_left = daemon.lock().moves.get(id).is_some_and(|flight| flight.info().from == daemon.config.name);
+    if has_left
+        && result.as_ref().is_ok_and(|figures| figures.direct_folders.any_is_writable())
+        && !attempt::is_whole_job(daemon, wish.pid)
+    {
+        retreats::retreat(daemon, wish.pid);
+    }
     let mut state = daemon.lock();
     let state = &mut *state;
     let Some(flight) = state.moves.end(id) else {

@@ -15,6 +15,13 @@ pub fn with_figures(info: MigrationInfo, figures: &MoveFigures) -> MigrationInfo
         round_list: figures.round_list.iter().map(round_info).collect(),
         freeze: split(figures),
         post_copy: figures.post_copy.as_ref().map(|figures| Box::new(post_copy(figures))),
+        direct_folders: figures
+            .direct_folders
+            .0
+            .iter()
+            .map(|folder| folder.name.display().to_string())
+            .collect(),
+        through_home: figures.through_home.clone(),
         ..info
     }
 }

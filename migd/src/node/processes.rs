@@ -8,6 +8,7 @@ use std::ffi::CStr;
 use std::fs;
 use std::io::{self, Read};
 use std::os::unix::fs::{FileTypeExt, MetadataExt};
+use std::path::PathBuf;
 
 pub use machine::process::owner;
 
@@ -74,6 +75,8 @@ pub struct Reading {
     pub has_streams: bool,
     /// The sum of its positions in the files that it can read, bytes. Looked up only if it reads much.
     pub positions: u64,
+    /// Its working directory lies in a folder of the setting `shared`.
+    pub works_in_shared: bool,
 }
 
 /// The units of this kernel's figures.
@@ -160,11 +163,13 @@ fn parse(bytes: &[u8], units: Units) -> Option<Stat> {
 
 /// Reads how much a process has read and written so far (proc_pid_io(5)). The sources of its reads are looked up only
 /// if there are many more reads than `known`, because that takes a look at each open file.
-pub fn reading(pid: i32, known: u64) -> Option<Reading> {
+pub fn reading(pid: i32, known: u64, shared: &[PathBuf]) -> Option<Reading> {
     let reading = parse_io(&fs::read_to_string(format!("/proc/{pid}/io")).ok()?)?;
     let reads_much = reading.reads > known.saturating_add(MANY_READS);
     let (has_streams, positions) = if reads_much { sources(pid) } else { (false, 0) };
-    Some(Reading { has_streams, positions, ..reading })
+    let directory = (!shared.is_empty()).then(|| fs::read_link(format!("/proc/{pid}/cwd")).ok()).flatten();
+    let works_in_shared = directory.is_some_and(|path| shared.iter().any(|folder| path.starts_with(folder)));
+    Some(Reading { has_streams, positions, works_in_shared, ..reading })
 }
 
 fn parse_io(text: &str) -> Option<Reading> {

@@ -354,7 +354,7 @@ fn activities(daemon: &Daemon, stats: &BTreeMap<i32, Stat>, uptime_ms: u64) -> H
     let known = known.into_iter().filter_map(|(pid, reads)| Some((stats.get(&pid)?, reads)));
     let of = |(stat, reads): (&Stat, Option<u64>)| {
         let typed_ms = processes::typed_ms(stat, stat.age_ms(daemon.units, uptime_ms));
-        let reading = reads.and_then(|reads| processes::reading(stat.pid, reads));
+        let reading = reads.and_then(|reads| processes::reading(stat.pid, reads, &daemon.config.shared));
         let is_fed = reading.is_some_and(|it| Some(it.reads) != reads) && machine::process::is_fed(stat.pid);
         (stat.pid, Activity { reading, typed_ms, is_fed })
     };

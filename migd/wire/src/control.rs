@@ -16,6 +16,7 @@
 //! Shepherds outlive an upgrade too. So a daemon must understand the events of the release before, whose shepherds must
 //! understand its orders: a new field has a default, and none is taken away.
 
+use crate::folders::Folders;
 use crate::session::{PulledFigures, RoundFigures};
 use api::move_options::Manner;
 use linux::as_user::UserIds;
@@ -49,6 +50,9 @@ pub enum HomeOrder {
         /// The other processes of the job.
         #[serde(default)]
         relatives: Vec<i32>,
+        /// The subtree is all of its job. This is found out only where there are shared folders.
+        #[serde(default)]
+        is_whole_job: bool,
         /// The job has come home for a new connection before.
         #[serde(default)]
         is_client: bool,
@@ -315,6 +319,12 @@ pub struct MoveFigures {
     /// Figures of post-copy, if pages came after the process ran at the target.
     #[serde(default)]
     pub post_copy: Option<PulledFigures>,
+    /// The shared folders that the guests use without home.
+    #[serde(default)]
+    pub direct_folders: Folders,
+    /// The other shared folders, each with the reason.
+    #[serde(default)]
+    pub through_home: Vec<String>,
 }
 
 /// An event that a host shepherd reports to the daemon.

@@ -11,6 +11,7 @@
 pub mod chunks;
 pub mod control;
 pub mod control_socket;
+pub mod folders;
 pub mod link;
 pub mod local;
 pub mod page_streams;

@@ -17,6 +17,7 @@
 //!   T-->>H: Ask, Retreat, Event …
 //! ```
 
+use crate::folders::{Offer, Verdict};
 use crate::parcel::Parcel;
 use crate::sandbox::{Blocks, ProcessIds, SandboxEvent, Setup};
 use crate::settings::Setting;
@@ -28,7 +29,7 @@ use std::collections::BTreeSet;
 
 /// The version of everything that daemons and shepherds of two nodes say to each other. Each change of a message raises it.
 /// Nodes of different versions refuse each other.
-pub const VERSION: u32 = 60;
+pub const VERSION: u32 = 61;
 
 /// A message from the home shepherd to a host shepherd.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -144,6 +145,7 @@ pub struct Welcome {
     pub keeps_memory: bool,
     /// The settings of their sandbox, to which the host adds how far its clocks differ.
     pub setup: Setup,
+    pub folders: Offer,
 }
 
 /// A message from a host shepherd to the home shepherd.
@@ -204,6 +206,8 @@ pub enum ToHome {
     FrozenFiles(FrozenFiles),
     /// The kernel may have killed a guest for lack of memory. This is the last message on the link.
     OutOfMemory,
+    /// The answer to the offer of shared folders. This comes before [`StepKind::Prepared`].
+    Folders(Verdict),
     /// The end of the last guest follows, and the sandbox stays until home closes the link.
     Stays,
     /// A guest that was forked away, or has begun a program there, looks different from its deputy.

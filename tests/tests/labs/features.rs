@@ -75,6 +75,7 @@ const SANDBOXES: &str = "tests/tests/labs/identity/sandboxes.rs";
 const URINGS: &str = "checkpoint/tests/roundtrip/files/urings.rs";
 const MOVED_URINGS: &str = "tests/tests/labs/io/urings.rs";
 const OTHER_URINGS: &str = "checkpoint/src/inspect/descriptors/urings.rs";
+const SHARED_FOLDERS: &str = "tests/tests/labs/files/shared_folders.rs";
 const WALKERS: &str = "tests/tests/labs/files/walkers.rs";
 const TERMINAL: &str = "tests/tests/labs/io/terminal.rs";
 const FILES: &str = "checkpoint/src/inspect/descriptors/files.rs";

@@ -125,6 +125,8 @@ fn run(args: &Args) -> Result<(), ApiError> {
     } else {
         let dry = if args.dry_run { "dry run: " } else { "" };
         reports.iter().for_each(|report| output::line(&format!("{dry}{}", in_words(report))));
+        let reasons = reports.iter().flat_map(|report| &report.through_home);
+        reasons.for_each(|why| output::line(&format!("through home: {why}")));
         if reports.iter().any(|report| report.was_pinned) {
             output::line(
                 "it was pinned (`mosrun -h`, `-L` or `mosctl pin`), and is pinned where it has arrived",

@@ -36,6 +36,12 @@ pub fn get(file: BorrowedFd<'_>) -> Result<(i32, i32, i32), Errno> {
     Ok((kind, owner.id, signal))
 }
 
+/// Sets the signal that the owner of an open file would get.
+pub fn set_signal(file: BorrowedFd<'_>, signal: i32) -> Result<(), Errno> {
+    // SAFETY: no pointers.
+    Errno::result(unsafe { libc::fcntl(file.as_raw_fd(), F_SETSIG, signal) }).map(drop)
+}
+
 /// The expected life time of data that is written to the file (`F_GET_RW_HINT`). 0 if none is set.
 pub fn write_hint(file: BorrowedFd<'_>) -> u64 {
     const F_GET_RW_HINT: i32 = 1035;

@@ -2,6 +2,7 @@
 
 pub mod close_range;
 pub mod epoll;
+pub mod fanotify;
 pub mod fd;
 pub mod file_owner;
 pub mod inotify;

@@ -2,13 +2,14 @@
 
 use nix::NixPath;
 use nix::errno::Errno;
-use std::os::fd::{AsRawFd, OwnedFd};
+use std::os::fd::{AsRawFd, BorrowedFd, OwnedFd};
 use std::path::Path;
 
-/// `OPEN_TREE_CLONE`, `FSOPEN_CLOEXEC` and `FSMOUNT_CLOEXEC`; `FSCONFIG_CMD_CREATE` (linux/mount.h).
+/// `OPEN_TREE_CLONE`, `FSOPEN_CLOEXEC`, `FSPICK_CLOEXEC` and `FSMOUNT_CLOEXEC`; `FSCONFIG_CMD_CREATE` and `_RECONFIGURE` (linux/mount.h).
 const CLONE: i32 = 1;
 const CLOEXEC: u32 = 1;
 const CREATE: u32 = 6;
+const RECONFIGURE: u32 = 7;
 
 fn own(result: libc::c_long) -> Result<OwnedFd, Errno> {
     Errno::result(result).map(|fd| crate::fd::own(fd as i32))
@@ -22,14 +23,86 @@ pub fn without_submounts(path: &Path) -> Result<OwnedFd, Errno> {
     })?)
 }
 
-/// The root of a new tmpfs, in which everybody may make files.
-pub fn scratch_folder() -> Result<OwnedFd, Errno> {
+/// Like [`without_submounts`], but its programs give no rights, its devices do not open, and no later mount reaches it.
+pub fn without_privileges(path: &Path) -> Result<OwnedFd, Errno> {
+    let mount = without_submounts(path)?;
+    // `struct mount_attr`: what to set, what to clear, the propagation, a user namespace.
+    let wanted: [u64; 4] = [libc::MOUNT_ATTR_NOSUID | libc::MOUNT_ATTR_NODEV, 0, libc::MS_PRIVATE, 0];
+    // SAFETY: the kernel reads a constant string, and `wanted`, which has the length that it is told.
+    Errno::result(unsafe {
+        let (empty, length) = (libc::AT_EMPTY_PATH, size_of_val(&wanted));
+        libc::syscall(
+            libc::SYS_mount_setattr,
+            mount.as_raw_fd(),
+            c"".as_ptr(),
+            empty,
+            wanted.as_ptr(),
+            length,
+        )
+    })?;
+    Ok(mount)
+}
+
+/// Puts such a mount on a folder.
+pub fn attach(mount: BorrowedFd<'_>, on: BorrowedFd<'_>) -> Result<(), Errno> {
+    let (empty, flags) = (c"".as_ptr(), libc::MOVE_MOUNT_F_EMPTY_PATH | libc::MOVE_MOUNT_T_EMPTY_PATH);
+    // SAFETY: the kernel reads constant strings.
+    let moved = unsafe {
+        libc::syscall(libc::SYS_move_mount, mount.as_raw_fd(), empty, on.as_raw_fd(), empty, flags)
+    };
+    Errno::result(moved).map(drop)
+}
+
+fn command(context: &OwnedFd, command: u32) -> Result<(), Errno> {
+    // SAFETY: these commands take no key and no value.
+    Errno::result(unsafe {
+        libc::syscall(libc::SYS_fsconfig, context.as_raw_fd(), command, 0usize, 0usize, 0)
+    })
+    .map(drop)
+}
+
+/// A new tmpfs, which has no mount yet.
+fn new_tmpfs() -> Result<OwnedFd, Errno> {
     // SAFETY: the kernel reads a constant string.
     let context = own(unsafe { libc::syscall(libc::SYS_fsopen, c"tmpfs".as_ptr(), CLOEXEC) })?;
-    // SAFETY: this command takes no key and no value.
-    Errno::result(unsafe {
-        libc::syscall(libc::SYS_fsconfig, context.as_raw_fd(), CREATE, 0usize, 0usize, 0)
-    })?;
+    command(&context, CREATE).map(|()| context)
+}
+
+/// The root of a new tmpfs, in which everybody may make files.
+pub fn scratch_folder() -> Result<OwnedFd, Errno> {
+    mount(&new_tmpfs()?)
+}
+
+fn mount(context: &OwnedFd) -> Result<OwnedFd, Errno> {
     // SAFETY: plain numbers.
     own(unsafe { libc::syscall(libc::SYS_fsmount, context.as_raw_fd(), CLOEXEC, 0) })
+}
+
+/// Has the kernel forget the names that nobody uses in the file system which is mounted at `point`. It does so for any change of
+/// options, even an empty one (`reconfigure_super`, fs/super.c).
+pub fn forget_names(point: &Path) -> Result<(), Errno> {
+    // SAFETY: the kernel reads a string that outlives the call.
+    let context = own(point.with_nix_path(|point| unsafe {
+        libc::syscall(libc::SYS_fspick, libc::AT_FDCWD, point.as_ptr(), CLOEXEC)
+    })?)?;
+    command(&context, RECONFIGURE)
+}
+
+/// Empty file systems that hold device numbers, until this is dropped.
+pub struct TakenNumbers(#[expect(dead_code, reason = "they only have to exist")] Vec<OwnedFd>);
+
+impl TakenNumbers {
+    /// Takes all free numbers `0:N` below this one. The next file system without a disk gets it, if it is free.
+    pub fn below(first: u64) -> Result<TakenNumbers, Errno> {
+        let mut all = (0..first).map(|_| new_tmpfs()).collect::<Result<Vec<_>, _>>()?;
+        // Only a mount tells its number, and its end is slow. So the search begins at the top.
+        while let Some(context) = all.pop() {
+            let root = mount(&context)?;
+            if nix::sys::stat::minor(nix::sys::stat::fstat(&root)?.st_dev) < first {
+                all.push(root);
+                break;
+            }
+        }
+        Ok(TakenNumbers(all))
+    }
 }

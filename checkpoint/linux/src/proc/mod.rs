@@ -6,6 +6,7 @@ pub mod fdinfo;
 pub mod limits;
 pub mod mapping;
 pub mod maps;
+pub mod mountinfo;
 pub mod status;
 pub mod timer_list;
 

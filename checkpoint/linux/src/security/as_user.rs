@@ -69,10 +69,27 @@ impl UserIds {
 
 /// Opens the target of a link in `/proc`. If its file system lets in only one user, opens it as this user.
 pub fn open(link: &Path, options: &OpenOptions) -> io::Result<File> {
+    open_or_as(link, options, UserIds::of_mount)
+}
+
+/// Like [`open`], for a file that a process has mapped with these rights. If its server refuses root, opens it as its owner.
+pub fn open_mapped(link: &Path, options: &OpenOptions) -> io::Result<File> {
+    open_or_as(link, options, |place| {
+        let owner = || crate::statx::statx_fd(place, libc::AT_STATX_DONT_SYNC).ok();
+        UserIds::of_mount(place)
+            .or_else(|| owner().map(|found| UserIds { uid: found.stx_uid, gid: found.stx_gid }))
+    })
+}
+
+fn open_or_as(
+    link: &Path,
+    options: &OpenOptions,
+    who: fn(BorrowedFd<'_>) -> Option<UserIds>,
+) -> io::Result<File> {
     match options.open(link) {
         Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {
             let place = File::options().read(true).custom_flags(libc::O_PATH).open(link)?;
-            let person = UserIds::of_mount(place.as_fd()).ok_or(error)?;
+            let person = who(place.as_fd()).ok_or(error)?;
             person.act(|| options.open(format!("/proc/self/fd/{}", place.as_raw_fd())))?
         }
         opened => opened,

@@ -78,6 +78,15 @@ impl Rights {
         })
     }
 
+    /// Has this process, which has one thread, and its children be this user to file servers. They keep root's capabilities, for which no
+    /// server cares. This clears the signal at the parent's end.
+    pub fn open_files_as(&self) -> io::Result<()> {
+        set_thread_groups(&self.groups)?;
+        nix::unistd::setfsgid(self.person.gid.into());
+        nix::unistd::setfsuid(self.person.uid.into());
+        set_effective_capabilities(u64::MAX).map(drop)
+    }
+
     /// Whether the change of ids alone gives these capabilities (capabilities(7)).
     fn follow_from_ids(&self) -> bool {
         static OWN: std::sync::OnceLock<(u64, bool)> = std::sync::OnceLock::new();

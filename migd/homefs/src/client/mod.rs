@@ -203,6 +203,12 @@ impl HostView {
         self.write_behind.set_lag(most);
     }
 
+    /// Has each write to a file wait for home. That is for guests that change other files without home, which could not stop them after a
+    /// write that has failed.
+    pub fn write_files_through(&self) {
+        self.write_behind.spare_files();
+    }
+
     /// Keeps what is read of home's files in this cache, and reads it there again. Only the first call counts.
     pub fn set_cache(&self, cache: DiskCache) {
         self.local.disk_cache.get_or_init(|| cache);

@@ -46,6 +46,8 @@ struct State {
     bytes: usize,
     targets: HashMap<u64, Target>,
     has_failed: bool,
+    /// Only writes to pipes are answered early.
+    spares_files: bool,
 }
 
 impl State {
@@ -60,6 +62,10 @@ pub struct WriteBehind(Mutex<State>);
 impl WriteBehind {
     pub fn set_lag(&self, most: Duration) {
         self.0.lock().lag = Some(most);
+    }
+
+    pub fn spare_files(&self) {
+        self.0.lock().spares_files = true;
     }
 
     pub fn open(&self, handle: u64, room: Room) {
@@ -80,13 +86,13 @@ impl WriteBehind {
             .then_some(())?;
         let target = state.targets.get_mut(&write.handle).filter(|target| !target.has_no_reader)?;
         let is_awaited = match target.room {
-            Room::Disk => false,
+            Room::Disk if !state.spares_files => false,
             Room::Pipe(room)
                 if target.under_way + write.size <= room && write.at - target.told < PIPE_ROOM_LASTS =>
             {
                 target.under_way == 0
             }
-            Room::Pipe(_) | Room::None => return None,
+            Room::Disk | Room::Pipe(_) | Room::None => return None,
         };
         target.under_way += write.size;
         state.bytes = bytes;

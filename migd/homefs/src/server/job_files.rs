@@ -17,6 +17,9 @@ use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::path::PathBuf;
 use std::sync::Arc;
 
+/// The connection under which home's own shepherd has handles open.
+const KEEPER: u64 = u64::MAX;
+
 /// A guard that keeps all handles as long as it lives; see [`HomeView::hold`].
 #[must_use = "handles are held only as long as this lives"]
 pub struct HandleHold {
@@ -96,6 +99,18 @@ impl HomeView {
     /// Gives a handle another open file description, which must be of the same file and have the handle's flags.
     pub fn fill_handle(&self, handle: u64, file: BorrowedFd<'_>) -> io::Result<()> {
         Ok(linux::fd::redirect(&self.shared.handles.get(handle)?.file, file)?)
+    }
+
+    /// Keeps a handle although no host has it open, until [`HomeView::let_close`].
+    pub fn keep_open(&self, handle: u64) {
+        // A handle that has ended needs no keeping.
+        let _ = self.shared.handles.open(KEEPER, handle);
+    }
+
+    /// Undoes one [`HomeView::keep_open`]. Returns whether the handle has ended.
+    pub fn let_close(&self, handle: u64) -> bool {
+        self.shared.handles.release(KEEPER, handle);
+        self.shared.handles.get(handle).is_err()
     }
 
     /// Gives new handles numbers above this one, which another view has given out.

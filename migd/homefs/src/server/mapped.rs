@@ -42,9 +42,13 @@ impl Shared {
 impl HomeView {
     /// Hands over a file that the guest has mapped, and gives the path by which it is to be opened for that.
     pub fn add_mapped(&self, file: OwnedFd) -> io::Result<PathBuf> {
-        let handle = self.add_handle(file, HandleKind::Regular { shared_position: false })?;
+        Ok(self.path_for_mapping(self.add_handle(file, HandleKind::Regular { shared_position: false })?))
+    }
+
+    /// The path by which a host maps the file of a handle.
+    pub fn path_for_mapping(&self, handle: u64) -> PathBuf {
         self.maps(handle);
-        Ok(self.shared.in_token_dir(&format!("{FOR_MAPPING}{handle}")))
+        self.shared.in_token_dir(&format!("{FOR_MAPPING}{handle}"))
     }
 
     /// Notes that a guest maps an open file in order to write it. `false`: that is possible only at home.

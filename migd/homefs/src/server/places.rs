@@ -342,11 +342,14 @@ pub(super) fn link(call: &Call<'_>, goal: Goal, up: usize) -> Answer<Entry> {
 }
 
 /// The attributes of a link that the calling thread is about to follow: those of the root, except for a few. The size
-/// is the number by which hosts know the directory, so that a host sees whether a process is there already.
+/// is the number by which hosts know the directory, so that a host sees whether a process is there already. The count of blocks is the
+/// directory's inode number, by which a host knows it in a shared folder.
 pub(super) fn stat_of_link(call: &Call<'_>) -> Answer<Stat> {
     let root = call.shared.find_root()?.stat();
-    let directory = led(call).and_then(|(_, place)| place.above(call.shared, place.steps.len()));
-    Ok(Stat { mode: libc::S_IFLNK | 0o777, links: 1, size: directory.unwrap_or(0), ..root })
+    let place = led(call).map(|(_, place)| place);
+    let size = place.as_ref().and_then(|place| place.above(call.shared, place.steps.len())).unwrap_or(0);
+    let blocks = place.and_then(|place| Some(place.steps.last()?.found.st.stx_ino)).unwrap_or(0);
+    Ok(Stat { mode: libc::S_IFLNK | 0o777, links: 1, size, blocks, ..root })
 }
 
 /// The text of a link that the calling thread follows.

@@ -107,7 +107,7 @@ impl Home {
     /// start the program again as soon as it does. `true`: the shepherd's work is done.
     pub fn end_killed(&mut self, pid: i32, detail: &str) -> bool {
         let Place::Away(away) = &self.job.place else { return false };
-        let (pids, has_mapped) = (away.pids(), self.job.may_have_mapped());
+        let (pids, has_mapped) = (away.pids(), self.job.may_write_unseen());
         let is_over = pids.iter().all(|&other| other == pid || !has_mapped && !goes_on(other));
         // SIGKILL takes nothing from a file that a process has written through memory.
         let has_ended = (has_mapped || !is_over) && self.await_end(pid);
@@ -167,7 +167,7 @@ impl Home {
         };
         let (begun, mut calls) = (Instant::now(), 0);
         let mut last_call = begun;
-        let limit = if self.job.may_have_mapped() { LAST_PAGES_LIMIT } else { LAST_PAGES_PAUSE };
+        let limit = if self.job.may_write_unseen() { LAST_PAGES_LIMIT } else { LAST_PAGES_PAUSE };
         while !self.job.put_off.iter().any(is_end) && !self.job.inbox.has(is_end) {
             let now = host.traffic.calls.load(Ordering::Relaxed);
             if std::mem::replace(&mut calls, now) != now {

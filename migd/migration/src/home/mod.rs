@@ -223,8 +223,10 @@ impl Home {
                 is_restless,
                 is_plain,
                 relatives,
+                is_whole_job,
                 is_client,
             }) => {
+                self.resources.folders.is_whole_job = is_whole_job;
                 (self.resources.sockets.relatives, self.resources.sockets.is_client) = (relatives, is_client);
                 let how = MoveParams { dry_run, manner, is_restless, is_plain };
                 return Ok(order::order_move(self, id, target, how, Duration::from_millis(timeout_ms)));

@@ -41,8 +41,8 @@ impl Home {
             ToHome::Stays => self.reuse.is_offered = true,
             ToHome::Pulled { figures } => self.moves.pulled = Some(figures),
             ToHome::Move(step) => tracing::debug!(epoch = step.epoch, "a step of no move under way"),
-            // The link's sink takes the first two, and the loss of the link follows the third.
-            ToHome::FrozenFiles(_) | ToHome::OutOfMemory | ToHome::Over => {}
+            // The link's sink takes the first three, and the loss of the link follows the last.
+            ToHome::FrozenFiles(_) | ToHome::Folders(_) | ToHome::OutOfMemory | ToHome::Over => {}
             message => self.resources.processes.follow(&mut self.job, message),
         }
         Ok(false)

@@ -18,6 +18,7 @@ pub mod start;
 pub use start::main;
 
 use crate::inbox::Inbox;
+use crate::resources::folders;
 use crate::resources::processes::reports::Reports;
 use crate::stay::guests::Guests;
 use crate::stay::{Event, Stay};
@@ -64,6 +65,9 @@ pub struct HostArgs {
     /// Most bytes of these copies.
     #[arg(long, default_value_t = 0)]
     pub cache_bytes: u64,
+    /// A folder of the setting `shared`.
+    #[arg(long)]
+    pub shared: Vec<PathBuf>,
 }
 
 pub(crate) struct Host {
@@ -308,6 +312,15 @@ impl Host {
         }
         send::as_source(self, 0, SourceEvent::LinkLost)?;
         send::as_source(self, 0, SourceEvent::FenceElapsed)
+    }
+
+    /// Readies copies for their end, whose processes run elsewhere.
+    fn spare_mutexes(&self) {
+        if let Some(sandbox) =
+            self.guests.sandbox.as_ref().filter(|_| self.shared.resources.folders.used().is_some())
+        {
+            folders::host::spare_mutexes(checkpoint::inspect::tree::descendants(sandbox.init()));
+        }
     }
 
     fn reply(&self, epoch: u64, kind: StepKind) {

@@ -16,6 +16,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 use wire::control::TargetNode;
+use wire::folders::Verdict;
 use wire::link::{Channel, Credits, DIAL_EVERY, ImageQueue, InlineWork, Link, LinkSink};
 use wire::page_streams::{self, Sender, TlsStream};
 use wire::parcel::Parcel;
@@ -43,6 +44,7 @@ pub struct HostLink {
     stops_asked: Arc<AtomicU64>,
     /// The first process of the last welcome.
     welcomed: Arc<Mutex<Option<ProcessIds>>>,
+    folders: Arc<OnceLock<Verdict>>,
 }
 
 /// Requests of guests to their home, counted where they pass.
@@ -115,6 +117,7 @@ struct Sink {
     relay: Arc<Relay>,
     expected: Arc<Expected>,
     traffic: Arc<Traffic>,
+    folders: Arc<OnceLock<Verdict>>,
     /// The reason that the host has given for ending the link.
     last_reason: Option<&'static str>,
 }
@@ -187,6 +190,9 @@ impl Sink {
             let marking = self.expected.lock().take_if(|(epoch, _)| *epoch == frozen_files.epoch);
             return marking.into_iter().for_each(|(_, mark)| mark(&self.view, frozen_files));
         }
+        if let ToHome::Folders(verdict) = message {
+            return drop(self.folders.set(verdict));
+        }
         if matches!(message, ToHome::OutOfMemory) {
             return self.last_reason = Some("its kernel has killed a process for lack of memory");
         }
@@ -253,7 +259,7 @@ impl HostLink {
 
         let (queue, credits, relay) =
             (Arc::<ImageQueue>::default(), Arc::<Credits>::default(), Arc::<Relay>::default());
-        let connected = Arc::new(OnceLock::new());
+        let (connected, folders) = (Arc::new(OnceLock::new()), Arc::new(OnceLock::new()));
         let (traffic, expected) = (Arc::<Traffic>::default(), Arc::<Expected>::default());
         let sink = Sink {
             number,
@@ -265,6 +271,7 @@ impl HostLink {
             relay: Arc::clone(&relay),
             expected: Arc::clone(&expected),
             traffic: Arc::clone(&traffic),
+            folders: Arc::clone(&folders),
             last_reason: None,
         };
         let name = cluster_key::server_name();
@@ -279,6 +286,7 @@ impl HostLink {
             name,
             number,
             view_connection: connection,
+            folders,
             link,
             queue,
             credits,
@@ -299,6 +307,7 @@ impl HostLink {
             name: name.into(),
             number: 0,
             view_connection: 0,
+            folders: Arc::default(),
             link: Link::gone(),
             queue: Arc::default(),
             credits: Arc::default(),
@@ -414,6 +423,11 @@ impl HostLink {
     /// Has home's files marked when the guests are frozen for this checkpoint.
     pub fn expect_freeze(&self, epoch: u64, mark: impl FnOnce(&HomeView, &FrozenFiles) + Send + 'static) {
         *self.expected.lock() = Some((epoch, Box::new(mark)));
+    }
+
+    /// The shared folders that the host uses, and those that it does not. It has said so when it is prepared.
+    pub fn folders(&self) -> Verdict {
+        self.folders.get().cloned().unwrap_or_default()
     }
 
     /// Sends a message of a resource. If the host is lost, its link tells that.

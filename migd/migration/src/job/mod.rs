@@ -32,6 +32,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 use wire::control::{HomeEvent, HomeOrder, Plan};
 use wire::control_socket::ControlServer;
+use wire::folders::Folders;
 use wire::sandbox::SandboxEvent;
 use wire::session::ToHome;
 
@@ -59,6 +60,9 @@ pub struct HomeArgs {
     /// Its job starts again from a checkpoint when it is lost, also if this shepherd is killed.
     #[arg(long)]
     pub restarts: bool,
+    /// A folder of the setting `shared`.
+    #[arg(long)]
+    pub shared: Vec<PathBuf>,
 }
 
 /// An event for the main thread.
@@ -104,6 +108,8 @@ pub struct Job {
     /// The number of the last move or checkpoint.
     pub epoch: u64,
     pub users: Users,
+    /// The shared folders that the guests use without home.
+    pub folders: Folders,
     /// The checkpoints that the job wants, and when the next one is due.
     pub plan: Option<(Plan, Instant)>,
     /// Handles that the guests have closed, and that the deputies still have open.
@@ -128,6 +134,7 @@ impl Job {
             pids: Vec::new(),
             epoch: 0,
             users: Users::default(),
+            folders: Folders::default(),
             plan: None,
             closing: BTreeSet::new(),
             witnesses: Witnesses::default(),
@@ -202,8 +209,9 @@ impl Job {
         awaited.map(|member| member.deputy.pid()).filter(is_top).collect()
     }
 
-    pub fn may_have_mapped(&self) -> bool {
-        self.view.as_ref().is_some_and(|view| view.may_have_mapped())
+    /// Whether the guests can write files without a request: through memory, or in a shared folder.
+    pub fn may_write_unseen(&self) -> bool {
+        self.folders.any_is_writable() || self.view.as_ref().is_some_and(|view| view.may_have_mapped())
     }
 
     /// Brings home a guest that waits for a call that it can make only there. The daemon orders the way home,
@@ -226,6 +234,7 @@ impl Job {
             is_restless: false,
             is_plain: false,
             relatives: Vec::new(),
+            is_whole_job: false,
             is_client: false,
         };
         self.put_off.push_back(Event::Order(order));

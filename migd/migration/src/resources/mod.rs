@@ -5,6 +5,7 @@
 
 pub mod checkpoints;
 pub mod files;
+pub mod folders;
 pub mod interface;
 mod ipc;
 pub mod locks;
@@ -53,4 +54,4 @@ macro_rules! resources {
 
 // Hooks run in this order, and the first handler that wants a call gets it. Checkpoints come first, so that their standby ends before
 // any descriptor is closed.
-resources!(checkpoints, files, locks, sockets, terminal, ipc, mappings, processes, system);
+resources!(checkpoints, folders, files, locks, sockets, terminal, ipc, mappings, processes, system);

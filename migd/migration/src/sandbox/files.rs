@@ -300,6 +300,7 @@ fn open_named(file: &OpenFile, sources: Sources<'_>) -> Result<OwnedFd> {
 fn open_file(file: &OpenFile, sources: Sources<'_>) -> Result<OwnedFd> {
     match &file.kind {
         FileKind::Foreign { handle } => open_foreign(file, *handle, sources),
+        FileKind::Twin { .. } => open_in_folder(file),
         FileKind::LocalDevice
         | FileKind::Pidfd { .. }
         | FileKind::EventFd { .. }
@@ -330,6 +331,24 @@ fn open_foreign(file: &OpenFile, handle: u64, sources: Sources<'_>) -> Result<Ow
     if kind == libc::S_IFDIR && file.link.ends_with(b" (deleted)") {
         forget_name(&opened);
     }
+    at_position(opened, file)
+}
+
+/// Opens a file of a shared folder. This process has root's capabilities, so it opens nothing before it knows that the name still leads there.
+fn open_in_folder(file: &OpenFile) -> Result<OwnedFd> {
+    let how = OpenHow::new().flags(OFlag::O_PATH | OFlag::O_NOFOLLOW | OFlag::O_CLOEXEC);
+    let place = openat2(AT_FDCWD, file.link.as_slice(), how.resolve(ResolveFlag::RESOLVE_NO_SYMLINKS))?;
+    let link = format!("/proc/self/fd/{}", place.as_raw_fd());
+    let found = linux::file_identity::of(link.as_ref())?;
+    anyhow::ensure!((found.dev, found.ino) == (file.stat.0, file.stat.1), "another file has its name");
+    if found.is(libc::S_IFLNK) {
+        return Ok(place);
+    }
+    at_position(open(link.as_str(), flags_of(file), Mode::empty())?, file)
+}
+
+fn at_position(opened: OwnedFd, file: &OpenFile) -> Result<OwnedFd> {
+    let kind = file.stat.2 & libc::S_IFMT;
     let seekable = kind == libc::S_IFREG || kind == libc::S_IFDIR;
     if seekable && file.pos != 0 && file.flags & libc::O_PATH as u32 == 0 {
         let pos = i64::try_from(file.pos).context("a position out of range")?;

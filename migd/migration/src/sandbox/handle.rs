@@ -7,6 +7,7 @@ use crate::time_for;
 use checkpoint::image::objects::ObjectKey;
 use checkpoint::image::{FileKind, FilesImage, OpenFile, ProcessImage};
 use homefs::HostView;
+use linux::proc::status::CredsImage;
 use linux::proc::status::Owner;
 use linux::{ptrace, wait};
 use std::collections::{HashMap, VecDeque};
@@ -18,6 +19,7 @@ use std::process::{Child, Stdio};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use std::{fs, io};
+use wire::folders::Folders;
 use wire::local;
 use wire::sandbox::{Blocks, ProcessIds, SandboxEvent, Setup};
 
@@ -123,6 +125,19 @@ impl Sandbox {
             }
         }
         Ok(())
+    }
+
+    /// Puts this node's mounts of shared folders into a sandbox that has no guests yet.
+    pub fn mount_folders(
+        &mut self,
+        folders: &Folders,
+        user: CredsImage,
+        mounts: &[OwnedFd],
+    ) -> Result<(), SandboxError> {
+        self.command(&Command::Folders(folders.0.iter().map(|folder| folder.path.clone()).collect(), user))?;
+        local::send_files(&self.socket, &Vec::from_iter(mounts.iter().map(AsFd::as_fd)))
+            .map_err(SandboxError::Talk)?;
+        self.answer(START_LIMIT)?.done()
     }
 
     /// Whether the sandbox could take other guests. PID 1 cannot make processes once it has a second thread.

@@ -14,6 +14,8 @@ use super::{namespaces, write_back};
 use anyhow::{Context, Result, bail};
 use linux::close_range::close_range;
 use linux::fork::{Side, fork};
+use linux::proc::status::CredsImage;
+use linux::rights::Rights;
 use linux::wait;
 use nix::errno::Errno;
 use nix::fcntl::OFlag;
@@ -25,6 +27,7 @@ use nix::unistd::{dup2_stdin, dup2_stdout, setsid};
 use std::fs::File;
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 use std::os::unix::net::UnixStream;
+use std::path::PathBuf;
 use std::time::Duration;
 use wire::local;
 use wire::sandbox::{SandboxEvent, Setup};
@@ -92,6 +95,13 @@ fn serve(socket: &UnixStream, stage: &Stage) -> Result<()> {
     namespaces::settle(&setup)?;
     mounts::enter(stage, &mut numbering, &setup)?;
     Init::start(socket, setup, numbering)?.run()
+}
+
+/// Mounts shared folders. Their servers may refuse root, so PID 1 and the tasks that it makes open the guests' files as their user.
+fn use_folders(paths: &[PathBuf], mounts: &[OwnedFd], user: &CredsImage) -> Result<()> {
+    paths.iter().zip(mounts).try_for_each(|(path, mount)| mounts::cover(path, mount.as_fd()))?;
+    Rights::of(user).open_files_as().context("cannot take the user's ids")?;
+    set_pdeathsig(Signal::SIGKILL).context("cannot ask to die with guest-init")
 }
 
 /// PID 1 of the sandbox.
@@ -208,6 +218,12 @@ impl<'a> Init<'a> {
                     Report::Open(numbers)
                 });
                 self.answer(given)?;
+            }
+            Command::Folders(paths, user) => {
+                let mounts =
+                    local::receive_files(self.socket, paths.len()).context("cannot receive the mounts");
+                let mounted = mounts.and_then(|mounts| use_folders(&paths, &mounts, &user));
+                self.answer(mounted.map(|()| Report::Done))?;
             }
             Command::Pids(blocks) => self
                 .numbering

@@ -9,13 +9,14 @@
 
 use super::numbering::Numbering;
 use anyhow::{Context, Result};
+use nix::fcntl::{AT_FDCWD, OFlag, OpenHow, ResolveFlag, openat2};
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use nix::sys::stat::{Mode, SFlag, makedev, mknod};
 use nix::unistd::dup2_stdin;
 use std::ffi::OsStr;
 use std::fs::{self, DirBuilder, File};
 use std::io::ErrorKind;
-use std::os::fd::{AsRawFd, BorrowedFd};
+use std::os::fd::{AsFd, AsRawFd, BorrowedFd};
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::{DirBuilderExt, symlink};
 use std::path::{Component, Path, PathBuf};
@@ -112,6 +113,16 @@ pub fn enter(stage: &Stage, numbering: &mut Numbering, setup: &Setup) -> Result<
     umount2(".", MntFlags::MNT_DETACH).context("cannot let go of the host's tree")?;
     std::env::set_current_dir("/").context("cannot enter the new root")?;
     Ok(())
+}
+
+/// Puts a mount of the host's on a folder of home's tree, which is this process' root.
+pub fn cover(folder: &Path, mount: BorrowedFd<'_>) -> Result<()> {
+    let flags = OFlag::O_PATH | OFlag::O_DIRECTORY | OFlag::O_CLOEXEC;
+    let place =
+        openat2(AT_FDCWD, folder, OpenHow::new().flags(flags).resolve(ResolveFlag::RESOLVE_NO_SYMLINKS));
+    place
+        .and_then(|place| linux::mounts::attach(mount, place.as_fd()))
+        .with_context(|| format!("cannot put a mount on {}", folder.display()))
 }
 
 /// Mounts home's tree. The options are those of `homefs::HostView::mount`, which serves the other end of `device`.

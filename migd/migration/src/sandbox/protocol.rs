@@ -23,8 +23,9 @@
 
 use checkpoint::image::objects::ObjectKey;
 use checkpoint::image::{FilesImage, ProcessImage, ZombieImage};
-use linux::proc::status::Owner;
+use linux::proc::status::{CredsImage, Owner};
 use serde::{Deserialize, Serialize};
+use std::path::PathBuf;
 use wire::sandbox::{Blocks, ProcessIds, SandboxEvent, Setup};
 
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
@@ -65,6 +66,8 @@ pub enum Command {
     /// Files for [`Command::Spawn`], whose descriptors follow, each with the object that it is. PID 1 keeps
     /// them until [`Command::LetGo`].
     Objects(Vec<ObjectKey>),
+    /// Put the mounts whose descriptors follow on these shared folders, and open files as this user from here on.
+    Folders(Vec<PathBuf>, CredsImage),
     /// Make processes before the rest of their state is known. They run nothing, and memory can be placed in
     /// them. Parents come first.
     Expect(Vec<ProcessIds>),

@@ -152,6 +152,7 @@ pub fn leaves_nothing(message: &ToHome) -> bool {
         ToHome::Ask { question, .. } => question.traits.leaves_nothing,
         ToHome::Move(_)
         | ToHome::Event(_)
+        | ToHome::Folders(_)
         | ToHome::StartTimeSeen { .. }
         | ToHome::Stop { .. }
         | ToHome::Stat { .. }

@@ -100,6 +100,8 @@ pub enum Outcome {
     Retreat(String),
     /// Home could not answer: the call is looked at again later.
     Again,
+    /// A handler that was asked has cleared the way: the call is offered to all handlers again.
+    Anew,
     /// The call does not wait any more.
     Nothing,
     /// The call was answered already.
@@ -292,7 +294,10 @@ impl Supervision {
         let ask = move || {
             let outcome = handler.decide(&shared, &call, what);
             shared.askers.fetch_sub(1, Ordering::AcqRel);
-            shared.settle(call, outcome);
+            match outcome {
+                Outcome::Anew if seccomp::is_waiting(shared.listener.as_fd(), call.id) => shared.tell(call),
+                outcome => shared.settle(call, outcome),
+            }
         };
         let asker = match what {
             What::Exec => askers::in_new_thread(ask),
@@ -306,7 +311,7 @@ impl Supervision {
 
     fn settle(&self, call: Call, outcome: Outcome) {
         let retreat = match outcome {
-            Outcome::Nothing => return,
+            Outcome::Nothing | Outcome::Anew => return,
             Outcome::Answered => return self.forget(&call),
             Outcome::Filled { address, bytes, value } => return self.fill(&call, address, &bytes, value),
             Outcome::Answer(Answer::Continue) if self.continues_awake(&call) => return,

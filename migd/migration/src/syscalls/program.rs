@@ -5,6 +5,7 @@ use super::caller;
 use super::paths::descriptor_in;
 use linux::path_call::path_at;
 use linux::proc::status::Status;
+use linux::rights::Rights;
 use linux::seccomp::Call;
 use linux::{file_identity, private_fds, statx};
 use nix::errno::Errno;
@@ -184,11 +185,20 @@ fn find(tid: i32, path: &Path, how: OFlag, also: ResolveFlag) -> Result<OwnedFd,
     };
     let start = File::options().read(true).custom_flags(flags).open(format!("/proc/{tid}/{start}"));
     let start = start.map_err(|_| Errno::ESRCH)?;
-    match bound == ResolveFlag::RESOLVE_IN_ROOT {
+    let walk = || match bound == ResolveFlag::RESOLVE_IN_ROOT {
         true => linux::in_root::find(start.as_fd(), path, how),
         false => {
-            openat2(start, path, OpenHow::new().flags(how | OFlag::O_PATH | OFlag::O_CLOEXEC).resolve(bound))
+            openat2(&start, path, OpenHow::new().flags(how | OFlag::O_PATH | OFlag::O_CLOEXEC).resolve(bound))
         }
+    };
+    match walk() {
+        // The server of a shared folder may let the caller in, and not root.
+        Err(Errno::EACCES) => {
+            let caller =
+                Status::read(tid).ok().and_then(|status| status.credentials(0)).ok_or(Errno::ESRCH)?;
+            Rights::of(&caller).act(walk).unwrap_or(Err(Errno::EACCES))
+        }
+        found => found,
     }
 }
 

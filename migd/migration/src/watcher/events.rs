@@ -49,16 +49,21 @@ impl Event {
 
 /// Reads the waiting events of other processes. Returns also whether some were lost.
 pub fn read(group: BorrowedFd<'_>) -> (Vec<Event>, bool) {
+    let mut events = read_all(group);
+    let (has_lost, own) =
+        (events.iter().any(|event| event.has(libc::FAN_Q_OVERFLOW)), std::process::id() as i32);
+    events.retain(|event| event.pid != own);
+    (events, has_lost)
+}
+
+pub fn read_all(group: BorrowedFd<'_>) -> Vec<Event> {
     let (mut events, mut buffer) = (Vec::new(), vec![0; 64 << 10]);
     for _ in 0..MOST_READS {
         let Ok(length) = nix::unistd::read(group, &mut buffer) else { break };
         let mut rest = &buffer[..length];
         events.extend(std::iter::from_fn(|| parse(&mut rest)));
     }
-    let (has_lost, own) =
-        (events.iter().any(|event| event.has(libc::FAN_Q_OVERFLOW)), std::process::id() as i32);
-    events.retain(|event| event.pid != own);
-    (events, has_lost)
+    events
 }
 
 fn bytes_at<const N: usize>(bytes: &[u8], at: usize) -> Option<[u8; N]> {

@@ -17,7 +17,7 @@
 //! | `saved` | the files that the job is likely to change again, as they were |
 //! | `input` | how far it has read its standard input |
 
-mod events;
+pub(crate) mod events;
 mod following;
 mod footprint;
 mod input;

@@ -123,6 +123,11 @@ impl HomeCalls {
         self.before.map_or(0, |before| before.reading.reads)
     }
 
+    /// Whether the process was at home and worked in a shared folder at the last look.
+    pub fn works_in_shared(&self) -> bool {
+        self.before.is_some_and(|before| before.reading.works_in_shared)
+    }
+
     /// Takes in what `/proc` tells of a process at home, and how many processes it has started since the last look.
     pub fn at_home(&mut self, stat: &Stat, reading: Reading, starts: u64) {
         let cpu_ms = stat.cpu_ms + stat.children_ms;

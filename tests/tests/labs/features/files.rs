@@ -3,7 +3,8 @@
 use super::{
     AIO, CHANGED_FILES, DUMPED_AIO, Feature, GONE_PROGRAMS, GUEST_VIEW, IN_SUBMISSION, INSTALLED, Instead,
     JOBS, MACHINE_FILES, MAPPINGS, MOVED_TREES, MOVED_URINGS, NAMELESS, OBJECTS, OPEN_FILES, OTHER_URINGS,
-    POSIX_LOCKS, PROC_FILES, PROGRAMS, Refused, Same, TREES, URINGS, VICTIMS, WALKERS, WATCHING, Yes,
+    POSIX_LOCKS, PROC_FILES, PROGRAMS, Refused, SHARED_FOLDERS, Same, TREES, URINGS, VICTIMS, WALKERS,
+    WATCHING, Yes,
 };
 
 pub const FEATURES: &[Feature] = &[
@@ -18,6 +19,12 @@ pub const FEATURES: &[Feature] = &[
         Yes(VICTIMS, "files"),
         Yes(WALKERS, "open_directories_are_as_at_home"),
         "with migrate they are watched: renamed or removed at home, they are so for the program",
+    ),
+    (
+        "files of a shared folder on the host's own mount: open, mapped, removed, locked",
+        Instead("the file systems' own"),
+        Yes(SHARED_FOLDERS, "open_files_names_programs_and_mutexes_go_along"),
+        "home holds the locks",
     ),
     (
         "device and inode numbers of files (stat, fstat, statx, directory entries)",

@@ -13,6 +13,7 @@ mod open_files;
 mod overlays;
 mod positions;
 mod served_files;
+mod shared_folders;
 pub mod strangers;
 mod subvolumes;
 mod taken_names;

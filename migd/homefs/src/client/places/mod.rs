@@ -85,13 +85,17 @@ pub fn works_in(here: i32, token: &[u8; 16], thread: i32) -> Option<bool> {
     let wanted = AsksHome::ask(|| {
         let path = CString::new(link).map_err(io::Error::other)?;
         let flags = libc::AT_SYMLINK_NOFOLLOW | libc::AT_STATX_DONT_SYNC;
-        statx::statx(nix::fcntl::AT_FDCWD, &path, flags, libc::STATX_SIZE)
+        statx::statx(nix::fcntl::AT_FDCWD, &path, flags, libc::STATX_SIZE | libc::STATX_BLOCKS)
     });
     let wanted = wanted.ok()?.ok()?;
+    let has_inode =
+        |inode| file_identity::of(format!("/proc/{here}/cwd").as_ref()).is_ok_and(|found| found.ino == inode);
     Some(match u32::from(wanted.stx_mode) & libc::S_IFMT {
-        libc::S_IFLNK => node_of(here, "cwd").ok().flatten() == Some(wanted.stx_size),
+        libc::S_IFLNK => match node_of(here, "cwd") {
+            Ok(Some(node)) => node == wanted.stx_size,
+            _ => has_inode(wanted.stx_blocks),
+        },
         // A directory without a place has no link.
-        _ => file_identity::of(format!("/proc/{here}/cwd").as_ref())
-            .is_ok_and(|found| found.ino == wanted.stx_ino),
+        _ => has_inode(wanted.stx_ino),
     })
 }

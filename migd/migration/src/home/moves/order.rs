@@ -108,6 +108,8 @@ pub fn order_move(
             };
             if let Place::Away(away) = &home.job.place {
                 home.job.pids = away.pids();
+                figures.direct_folders = home.job.folders.clone();
+                figures.through_home = home.resources.folders.through_home.clone();
             }
             let pids = home.job.pids.clone();
             home.job.daemon.send(&HomeEvent::Moved { id, node, figures, pids });

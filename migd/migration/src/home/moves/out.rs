@@ -208,6 +208,7 @@ impl Phases for Out {
     }
 
     fn pre_copy(&mut self, home: &mut Home) -> Vec<HomeEvent> {
+        home.resources.folders.follow(&mut home.job, &self.host);
         match self.refusal.take().map_or_else(|| self.send_ahead(home), Err) {
             Ok(()) => vec![HomeEvent::Converged],
             Err(error) => self.failed(home, error),

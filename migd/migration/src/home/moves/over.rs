@@ -51,6 +51,7 @@ pub fn move_over(
     let result = match outcome {
         Outcome::Moved => {
             home.job.silence(&source);
+            home.resources.folders.follow(&mut home.job, &target);
             // The source's reports from the freeze are not heard any more.
             target.ask_stops();
             let _ = target.tell(&ToHost::Pids(Blocks::Earlier(home.resources.processes.new_pids.earlier())));

@@ -153,7 +153,7 @@ impl MoveState {
             stop_us: sent.stop_us,
             state_us: sent.state_us,
             commit_us: self.ready.map_or(0, |ready| ready.elapsed().as_micros() as u64),
-            post_copy: None,
+            ..MoveFigures::default()
         });
     }
 

@@ -70,6 +70,8 @@ pub struct Departing {
     backlog: checkpoint::dump::sockets::backlog::Backlog,
     /// The frozen guests.
     frozen: Option<FrozenTree>,
+    /// The files that they lack since their image was sent.
+    closed: crate::resources::folders::host::ClosedFiles,
     /// Home has said that the guest may come back.
     may_come_back: bool,
     /// Follows the guests' memory from one checkpoint to the next.

@@ -44,7 +44,7 @@ use std::sync::atomic::Ordering;
 use std::time::Instant;
 use wire::link::ImageReader;
 use wire::sandbox::{ProcessIds, Setup};
-use wire::session::StepKind;
+use wire::session::{StepKind, ToHome};
 
 /// A sandbox that has no guests yet, and its `/dev/fuse`.
 pub type Begun = (Sandbox, OwnedFd);
@@ -89,6 +89,14 @@ pub fn prepare(host: &mut Host) -> anyhow::Result<()> {
     };
     host.arrival.clock_ahead_ns = offset(welcome.clocks_ns.0, here.0);
     sandbox.settle(&setup).context("making the guest's place")?;
+    let (verdict, mounts) = host.shared.resources.folders.accept(&welcome.folders, &host.args.shared);
+    if let Some(user) = welcome.folders.user.filter(|_| !mounts.is_empty()) {
+        sandbox.mount_folders(&verdict.used, user, &mounts).context("mounting shared folders")?;
+    }
+    if verdict.used.any_is_writable() {
+        host.stay.view.get().inspect(|view| view.write_files_through());
+    }
+    host.stay.home.tell(&ToHome::Folders(verdict)).context("telling home of shared folders")?;
     if let Some(view) = host.stay.view.get() {
         sandbox.set_view(Arc::clone(view));
         view.follow_names(format!("/proc/{}/root", sandbox.init()).into(), setup.token);
@@ -152,6 +160,7 @@ pub fn as_target(host: &mut Host, epoch: u64, event: TargetEvent) -> anyhow::Res
                 TargetAction::Suspend => host.guests.kill(None, libc::SIGSTOP),
                 TargetAction::Discard => {
                     // The copy is not the process, or is not any more: it dies with its sandbox.
+                    host.spare_mutexes();
                     for built in host.arrival.built.drain(..) {
                         built.tracee.into_tids();
                     }
@@ -246,6 +255,7 @@ fn release(host: &mut Host, epoch: u64, process_table: ProcessTable) -> anyhow::
     host.apply_patience();
     host.watch_shortage();
     host.reply(epoch, StepKind::Running);
+    host.shared.resources.folders.begin(hooks::of_guest(&host.shared, 0, false));
     // Guests that run would keep the others from their last stop. An error comes again in the release.
     host.arrival.built.iter_mut().for_each(|built| _ = built.tracee.settle());
     // Children are released first, so that a parent that waits for one finds it at work.

@@ -3,7 +3,7 @@
 use super::{candidates, retained};
 use crate::error::MoveError;
 use crate::host::listen::NoStep;
-use crate::host::{Host, Next, STEP_LIMIT};
+use crate::host::{Host, Next, STEP_LIMIT, hooks};
 use crate::transfer::commit::{Order, SourceAction, SourceEvent};
 use crate::transfer::source::precopy::Followable;
 use crate::transfer::source::{Leaving, SourceNode};
@@ -16,7 +16,7 @@ use checkpoint::image::{Backing, ProcessImage, Vma, codec};
 use checkpoint::inspect::mapped_files::named_and_written;
 use checkpoint::inspect::{proc_files, tree};
 use checkpoint::restore::HomeVdso;
-use checkpoint::tracee::TraceeError;
+use checkpoint::tracee::{Tracee, TraceeError};
 use linux::proc::status::Status;
 use std::collections::VecDeque;
 use std::io;
@@ -83,6 +83,9 @@ pub fn as_source(host: &mut Host, epoch: u64, event: SourceEvent) -> anyhow::Res
                 }
                 SourceAction::Discard => {
                     // The copy dies with its sandbox. Nobody is told, because the guest lives elsewhere.
+                    if host.departing.frozen.is_some() {
+                        host.spare_mutexes();
+                    }
                     host.guests.known.clear();
                     host.departing.frozen.take().map(FrozenTree::into_tids);
                     return Ok(Next::End(host.why.clone()));
@@ -176,6 +179,12 @@ fn run_on(host: &mut Host) -> anyhow::Result<()> {
     host.stay.leaving.store(false, Ordering::Release);
     // Deputies that were being filled have missed changes.
     host.guests.appearances.clear();
+    if let Some(tree) = &mut host.departing.frozen
+        && let Err(error) = std::mem::take(&mut host.departing.closed).open_again(tree)
+    {
+        host.departing.frozen.take().map(FrozenTree::into_tids);
+        return Err(error.context("giving the guests their files back"));
+    }
     let result = host.departing.frozen.take().map_or(Ok(()), FrozenTree::thaw);
     host.stay.thawed();
     if let Some(leaving) = host.departing.leaving.take() {
@@ -248,6 +257,11 @@ fn freeze_and_send(host: &mut Host, epoch: u64) -> Result<SendFigures, MoveError
     // A deputy that has to execute another program loses what was placed in it.
     leaving.follow_only(|pid| host.departing.named.get(&pid).is_none_or(|told| told.is_run_by(pid)));
     let sent = leaving.send_frozen(&mut tree, &mut FromHost { host, epoch });
+    let sent = sent.and_then(|sent| {
+        let closed =
+            host.shared.resources.folders.close_written(&mut tree, &sent.images, &mut host.departing.closed);
+        closed.map(|()| sent).map_err(|error| MoveError::while_("closing its files", error))
+    });
     (host.departing.frozen, host.departing.leaving) = (Some(tree), Some(leaving));
     Ok(SendFigures { stop_us, ..sent?.figures })
 }
@@ -332,7 +346,11 @@ impl SourceNode for FromHost<'_> {
     fn tell_directories(&self, tree: &FrozenTree) -> Result<(), MoveError> {
         let view = self.view()?;
         // The directory itself is told, whatever has become of its name.
-        let told = tree.tracees().try_for_each(|tracee| {
+        let folders = self.host.shared.resources.folders.used();
+        let is_homes = |pid| {
+            folders.zip(linux::proc::link(pid, "cwd").ok()).is_none_or(|(all, path)| all.of(&path).is_none())
+        };
+        let told = tree.tracees().filter(|tracee| is_homes(tracee.pid())).try_for_each(|tracee| {
             let inside = Status::read(tracee.process())?.inner_id().ok_or(io::ErrorKind::InvalidData)?;
             view.tell_directory(inside, tracee.pid())
         });
@@ -340,6 +358,11 @@ impl SourceNode for FromHost<'_> {
     }
 
     fn translate(&mut self, tree: &mut FrozenTree, images: &mut [ProcessImage]) -> Result<(), MoveError> {
+        let (pids, mut flight): (Vec<i32>, _) =
+            (tree.tracees().map(Tracee::pid).collect(), tree.flight().clone());
+        let (folders, hooks) =
+            (&self.host.shared.resources.folders, hooks::of_guest(&self.host.shared, 0, false));
+        folders.name_files(&*hooks, (&pids, images), &mut flight, self.goes_home())?;
         tree.read_pipes(images).map_err(|error| MoveError::while_("reading its pipes", error))?;
         let users_of = |pid: i32| linux::proc::link(pid, "ns/user").ok();
         let our_users = users_of(std::process::id() as i32);
@@ -367,7 +390,6 @@ impl SourceNode for FromHost<'_> {
             name_mapped(self.host, tracee.pid(), image).map_err(MoveError::failed)?;
             name_relations(self.host, tracee.pid(), image);
         }
-        let mut flight = tree.flight().clone();
         self.host
             .stay
             .handles

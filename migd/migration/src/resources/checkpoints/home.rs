@@ -160,6 +160,10 @@ impl Checkpoints {
             let pid = job.args.pid;
             return Err(format!("its {what} is saved only at home: run `migrate {pid} home` first"));
         }
+        if !job.folders.is_empty() {
+            let pid = job.args.pid;
+            return Err(format!("it uses shared folders without home: run `migrate {pid} home` first"));
+        }
         let epoch = job.next_epoch();
         let marking = self.marking(job, epoch, &destination, first);
         let marks = Arc::clone(&marking);

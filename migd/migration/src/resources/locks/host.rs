@@ -6,7 +6,7 @@ use super::messages::{self, LockRequest, Question};
 use super::own::{Holder, OwnLocks};
 use crate::resources::interface::HostSide;
 use crate::syscalls::caller::{bytes_at, inner_id};
-use crate::syscalls::deputy_calls::DEPUTY_LIMIT;
+use crate::syscalls::deputy_calls::{DEPUTY_LIMIT, retreat};
 use crate::syscalls::hooks::SupervisorHooks;
 use crate::syscalls::policy::{Rule, What};
 use crate::syscalls::sleep::Sleep;
@@ -21,7 +21,7 @@ use std::os::fd::{AsFd, BorrowedFd};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use wire::parcel::Parcel;
-use wire::session::Reply;
+use wire::session::{AT_HOME_ONLY, Reply};
 
 /// The locks of the guests.
 #[derive(Default)]
@@ -90,9 +90,16 @@ fn ask_home(hooks: &dyn SupervisorHooks, handle: u64, request: &LockRequest) -> 
     ask()
 }
 
-/// The request of a call, and whether the caller wants to wait. An error is the outcome of a call that is about no
-/// such lock, or whose argument cannot be read.
-fn requested(call: &Call, name: &str) -> Result<(LockRequest, bool), Outcome> {
+/// Whether a call sets a lock, clears one, or looks for one.
+pub fn is_about_locks(call: &Call) -> bool {
+    use libc::*;
+    call.nr == SYS_flock
+        || [F_GETLK, F_SETLK, F_SETLKW, F_OFD_GETLK, F_OFD_SETLK, F_OFD_SETLKW]
+            .contains(&(call.args[1] as i32))
+}
+
+/// The request of such a call, and whether the caller wants to wait. An error is the outcome of a call whose argument cannot be read.
+fn requested(call: &Call) -> Result<(LockRequest, bool), Outcome> {
     if call.nr == libc::SYS_flock {
         let operation = call.args[1] as i32;
         let waits = operation & (libc::LOCK_NB | libc::LOCK_UN) == 0;
@@ -100,9 +107,6 @@ fn requested(call: &Call, name: &str) -> Result<(LockRequest, bool), Outcome> {
     }
     let command = call.args[1] as i32;
     let is_own = [libc::F_GETLK, libc::F_SETLK, libc::F_SETLKW].contains(&command);
-    if !is_own && ![libc::F_OFD_GETLK, libc::F_OFD_SETLK, libc::F_OFD_SETLKW].contains(&command) {
-        return Err(Outcome::Retreat(name.into()));
-    }
     let bytes = bytes_at(call, call.args[2], RANGE_BYTES).map_err(|_| Outcome::error(Errno::EFAULT))?;
     if is_own {
         let owner = inner_id(process_of(call.tid)).ok_or(Outcome::error(Errno::ENOLCK))?;
@@ -174,18 +178,32 @@ pub fn lock(
     name: &str,
     guest: BorrowedFd<'_>,
 ) -> Outcome {
-    let Supervision { hooks, listener, .. } = shared;
-    let (mut request, waits) = match requested(call, name) {
-        Ok(requested) => requested,
-        Err(outcome) => return outcome,
-    };
+    if !is_about_locks(call) {
+        return Outcome::Retreat(name.into());
+    }
     let handle = match descriptors::handle_of(guest, call.args[0]) {
         Ok(handle) => handle,
         // The guest could not come home with the lock.
         Err(_) if is_of_a_memfd(call) => return Outcome::Retreat("a lock on a memfd".into()),
         Err(outcome) => return outcome,
     };
-    if !settle_range(call, &mut request, hooks.shares_position(call, handle)) {
+    let shares_position = shared.hooks.shares_position(call, handle);
+    lock_by(shared, call, shares_position, &|request| ask(shared, locks, call, handle, request))
+}
+
+/// Has `ask` put a call's request to home, as often as that takes. Its `Ok(None)` means that the call waits no more.
+pub fn lock_by(
+    shared: &Supervision,
+    call: &Call,
+    shares_position: bool,
+    ask: &dyn Fn(&LockRequest) -> std::io::Result<Option<Reply>>,
+) -> Outcome {
+    let Supervision { hooks, listener, .. } = shared;
+    let (mut request, waits) = match requested(call) {
+        Ok(requested) => requested,
+        Err(outcome) => return outcome,
+    };
+    if !settle_range(call, &mut request, shares_position) {
         return Outcome::Retreat(
             "a lock that counts from a file's end, or from a position that others share".into(),
         );
@@ -195,7 +213,7 @@ pub fn lock(
         if !seccomp::is_waiting(listener.as_fd(), call.id) {
             return Outcome::Nothing;
         }
-        let reply = match ask(shared, locks, call, handle, &request) {
+        let reply = match ask(&request) {
             Ok(Some(reply)) => reply,
             Ok(None) => return Outcome::Answered,
             Err(_) => return Outcome::Again,
@@ -211,7 +229,8 @@ pub fn lock(
         match errno {
             // The process was forked here, and has no deputy yet.
             Errno::ESRCH if is_own && begun.elapsed() < DEPUTY_LIMIT => hooks.wants_deputies(),
-            Errno::ESRCH if is_own => return Outcome::Retreat(name.into()),
+            Errno::ESRCH if is_own => return retreat(call),
+            AT_HOME_ONLY => return retreat(call),
             // Home moves the guests at this moment, or the deputy is stopped.
             Errno::EINTR => {}
             Errno::EAGAIN | Errno::EACCES if waits => match sleep.nap(Answer::Interrupted) {

@@ -15,6 +15,19 @@ pub enum LockRequest {
     Own(i32, i32, i32, Vec<u8>),
 }
 
+impl LockRequest {
+    /// Whether the request sets a lock, rather than clears one or looks for one.
+    pub fn takes_lock(&self) -> bool {
+        match self {
+            LockRequest::Whole(operation) => operation & libc::LOCK_UN == 0,
+            LockRequest::Range(command, range) | LockRequest::Own(_, _, command, range) => {
+                [libc::F_SETLK, libc::F_OFD_SETLK].contains(command)
+                    && !range.starts_with(&(libc::F_UNLCK as i16).to_le_bytes())
+            }
+        }
+    }
+}
+
 /// An fcntl(2) for a deputy.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 pub struct LeaseCall {

@@ -7,4 +7,5 @@ mod messages;
 mod own;
 
 pub use home::AtHome;
-pub use host::OnHost;
+pub use host::{OnHost, is_about_locks, lock_by};
+pub use messages::{LockRequest, Question};

@@ -85,6 +85,13 @@ impl Guard {
         mark(&self.opens, MarkFlags::FAN_MARK_ADD, MaskFlags::FAN_OPEN_PERM, file)
     }
 
+    pub fn remove(&self, file: BorrowedFd<'_>) {
+        if id_of(file).is_ok_and(|id| self.state().files.remove(&id).is_some()) {
+            // A mark that stays only costs time.
+            let _ = mark(&self.opens, MarkFlags::FAN_MARK_REMOVE, MaskFlags::FAN_OPEN_PERM, file);
+        }
+    }
+
     /// Lets in those who wait for the files for which the guests are paused. `is_used` is `None` for other files, and tells
     /// whether a guest still has the file. If none has, it loses its guard.
     pub fn admit(&self, is_used: impl Fn(BorrowedFd<'_>) -> Option<bool>) {

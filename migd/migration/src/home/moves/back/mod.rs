@@ -196,7 +196,9 @@ impl Phases for MoveHome {
 
     fn pre_copy(&mut self, home: &mut Home) -> Vec<HomeEvent> {
         home.job.progress(self.move_state.id, "pre-copy", 0, 0);
-        match self.begin_to_read(home) {
+        // Mapped files are opened ahead.
+        let caught_up = home.resources.folders.catch_up(&home.job).map_err(MoveError::Failed);
+        match caught_up.and_then(|()| self.begin_to_read(home)) {
             Ok(kept) => {
                 self.offer_backlog(home);
                 // A link that is lost shows in the next step.

@@ -162,7 +162,9 @@ impl MoveHome {
             // tracked.
             let is_whole = !self.pull.has(image.pid);
             // The host holds the memory only of the program that came there.
-            if self.memory.arms && is_whole && !frozen.forked && image.zombies.is_empty() {
+            // Which shared folders it may use there is decided anew for each stay.
+            let may_go_back = !frozen.forked && image.zombies.is_empty() && home.job.folders.is_empty();
+            if self.memory.arms && is_whole && may_go_back {
                 self.tracking = frozen.prefill.as_ref().and_then(Prefill::tracking);
             }
             let late = (&mut self.pull, &self.memory.pages);

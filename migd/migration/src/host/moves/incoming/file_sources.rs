@@ -8,6 +8,7 @@ use checkpoint::restore::objects::{Objects, Source};
 use checkpoint::restore::{self, FileSource, RestoreError};
 use checkpoint::tracee::{Call, Tracee};
 use homefs::HostView;
+use linux::file_identity;
 use linux::proc::status::Status;
 use linux::rlimit::Lifted;
 use std::collections::HashMap;
@@ -26,13 +27,25 @@ impl FileSource for ByPath {
         let paths = files.iter().filter(|(_, writable)| !writable).map(|(file, _)| &file.path[..]);
         let fds = self.0.with_libraries(tracee.pid(), paths, || restore::open_by_path(tracee, files))?;
         let is_replaced = |((file, _), fd): &(&(&MappedFile, bool), &i32)| {
-            homefs::is_another_file(tracee.pid(), **fd, file)
+            homefs::is_another_file(tracee.pid(), **fd, file) || is_led_astray(tracee.pid(), **fd, file)
         };
         match files.iter().zip(&fds).find(is_replaced) {
             Some(((file, _), _)) => Err(restore::give_up_replaced(tracee, file, &fds)),
             None => Ok(fds),
         }
     }
+}
+
+/// Whether a link has led a task to a file of a shared folder. The task has root's capabilities there, and two file systems may have the
+/// same inode number.
+fn is_led_astray(pid: i32, fd: i32, file: &MappedFile) -> bool {
+    let found = |link: &str| file_identity::of(format!("/proc/{pid}/{link}").as_ref()).ok();
+    let link = format!("fd/{fd}");
+    found(&link)
+        .zip(found("root"))
+        .is_some_and(|(opened, root)| opened.is(libc::S_IFREG) && opened.dev != root.dev)
+        && linux::proc::link(pid, &link)
+            .is_ok_and(|name| name != file.path && !file.path.starts_with(b"/proc/"))
 }
 
 /// Opens files like [`ByPath`]. The task keeps the one that is its program: a second open would have to ask home.

@@ -5,6 +5,7 @@ use crate::error::MoveError;
 use crate::job::deputies::Carried;
 use crate::job::{Job, no_view};
 use crate::resources::files::messages::{Part, SharedFile};
+use crate::resources::folders::home::goes_along;
 use checkpoint::dump::objects::Object;
 use checkpoint::image::{Backing, FdImage, FileKind, FilesImage, OpenFile, ProcessImage};
 use checkpoint::inspect;
@@ -21,6 +22,7 @@ use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 use std::os::unix::ffi::OsStringExt;
 use std::path::Path;
 use std::sync::Arc;
+use wire::folders::Folders;
 
 /// Handles of the files that a process had open while it still ran, by the first descriptor of each.
 pub type Ahead = BTreeMap<i32, (u64, HandleKind, Likeness)>;
@@ -36,7 +38,10 @@ pub fn files_ahead(job: &Job) -> Option<(FilesImage, Ahead)> {
     let mut files = inspect::files::read(pid, &Family::of(vec![pid])).ok()?;
     let by_file = files.by_file();
     let may_stay = |(index, file): (usize, &OpenFile)| match file.kind {
-        FileKind::Regular { .. } | FileKind::Directory => file.locks.is_empty(),
+        // The target opens the files of a shared folder by itself, which is quick.
+        FileKind::Regular { .. } | FileKind::Directory => {
+            file.locks.is_empty() && job.folders.of(&file.link).is_none()
+        }
         FileKind::Tty | FileKind::LocalDevice | FileKind::SignalFd { .. } => true,
         FileKind::Pipe { internal } => {
             !internal || by_file[index].iter().any(|fd| fd.fd <= libc::STDERR_FILENO)
@@ -46,7 +51,7 @@ pub fn files_ahead(job: &Job) -> Option<(FilesImage, Ahead)> {
     let mut stays: Vec<bool> = files.files.iter().enumerate().map(may_stay).collect();
     files.fds.retain(|fd| stays.get(fd.file as usize) == Some(&true));
     let pidfd = pidfd_open(pid).ok()?;
-    let outside = shared_outside(&[(pid, &files)]);
+    let outside = shared_outside(&[(pid, &files)], &job.folders);
     let mut ahead = Ahead::new();
     for (index, file) in files.files.iter_mut().enumerate() {
         // These are made anew on the host.
@@ -54,7 +59,8 @@ pub fn files_ahead(job: &Job) -> Option<(FilesImage, Ahead)> {
             continue;
         }
         let fds = numbers_of(&by_file[index]);
-        let kind = handle_kind(file, outside.contains(&(0, index as u32)) || is_output(file, &fds))?;
+        let kind =
+            handle_kind(file, outside.contains(&(0, index as u32)) || is_output(file, &fds, &job.folders))?;
         // The process may have given the descriptor to another file, and may give it back to this one before the freeze.
         let copy = pidfd_getfd(pidfd.as_fd(), *fds.first()?).ok();
         let Some(copy) = copy.filter(|copy| likeness_of(copy) == Some(likeness(file))) else {
@@ -89,8 +95,12 @@ impl AtHome {
         let view = job.view.clone().ok_or_else(no_view)?;
 
         let family: Vec<(i32, &FilesImage)> = images.iter().map(|image| (image.pid, &image.files)).collect();
-        let outside = shared_outside(&family);
+        let outside = shared_outside(&family, &job.folders);
         let is_alone = images.len() == 1;
+        // A deputy would lose its POSIX locks with any descriptor of their file.
+        let files = images.iter().flat_map(|image| &image.files.files);
+        let locked: BTreeSet<_> =
+            files.filter(|file| !file.locks.is_empty()).map(|file| (file.stat.0, file.stat.1)).collect();
         // Handles of files that several processes share, by the numbers that the images give to such files.
         let mut known: BTreeMap<u32, u64> = BTreeMap::new();
         let mut positions: BTreeMap<u64, u64> = BTreeMap::new();
@@ -106,7 +116,7 @@ impl AtHome {
                     continue;
                 }
                 let fds = numbers_of(&by_file[index]);
-                let shared = outside.contains(&(who, index as u32)) || is_output(file, &fds);
+                let shared = outside.contains(&(who, index as u32)) || is_output(file, &fds, &job.folders);
                 let Some(kind) = handle_kind(file, shared) else { continue };
                 let Some(&first) = fds.first() else { continue };
                 let copy = || pidfd_getfd(pidfd.as_fd(), first).map_err(MoveError::failed);
@@ -146,9 +156,18 @@ impl AtHome {
                     carried.locked.extend(&fds);
                 }
                 carried.fds.extend(fds.into_iter().map(|fd| (fd, handle)));
-                file.kind = FileKind::Foreign { handle };
+                let is_deleted = matches!(
+                    file.kind,
+                    FileKind::Regular { deleted: true } | FileKind::Path { deleted: true }
+                );
+                file.kind = match !shared && goes_along(&job.folders, &file.link, is_deleted) {
+                    true => {
+                        FileKind::Twin { handle, is_locked: locked.contains(&(file.stat.0, file.stat.1)) }
+                    }
+                    false => FileKind::Foreign { handle },
+                };
             }
-            carry_mapped(&view, image, &mut mapped)?;
+            carry_mapped(&view, &job.folders, image, &mut mapped)?;
             all.push(carried);
         }
         Ok(all)
@@ -195,13 +214,22 @@ type Mapped = BTreeMap<(u64, u64, bool, Vec<u8>), Vec<u8>>;
 
 /// Has a mapped file opened by a handle if its name is gone, or if it is written through memory: such writes
 /// must reach this very file, whatever becomes of its name meanwhile.
-fn carry_mapped(view: &Arc<HomeView>, image: &mut ProcessImage, known: &mut Mapped) -> Result<(), MoveError> {
+fn carry_mapped(
+    view: &Arc<HomeView>,
+    folders: &Folders,
+    image: &mut ProcessImage,
+    known: &mut Mapped,
+) -> Result<(), MoveError> {
     let pid = image.pid;
     for vma in &mut image.mm.vmas {
         let writes = is_written(vma);
         let (start, end) = (vma.start, vma.end);
         let Backing::File(file) = &mut vma.backing else { continue };
-        if !file.deleted && !writes || homefs::semaphore_at(&file.path).is_some() {
+        let is_plain = !file.deleted && !writes && folders.of(&file.path).is_none();
+        if is_plain
+            || goes_along(folders, &file.path, file.deleted)
+            || homefs::semaphore_at(&file.path).is_some()
+        {
             continue;
         }
         let failed = |error| {
@@ -215,7 +243,8 @@ fn carry_mapped(view: &Arc<HomeView>, image: &mut ProcessImage, known: &mut Mapp
             None => {
                 let link = format!("/proc/{pid}/map_files/{start:x}-{end:x}");
                 let options = fs::OpenOptions::new().read(true).write(writes).clone();
-                let opened = as_user::open(Path::new(&link), &options).map(OwnedFd::from).map_err(failed)?;
+                let opened =
+                    as_user::open_mapped(Path::new(&link), &options).map(OwnedFd::from).map_err(failed)?;
                 let path = view.add_mapped(opened).map_err(MoveError::failed)?;
                 let path = path.into_os_string().into_vec();
 

@@ -8,7 +8,7 @@ pub mod mapped;
 mod shared;
 mod watches;
 
-pub use shared::AtHome;
+pub use shared::{AtHome, shared_among};
 
 use super::messages::Question;
 use crate::error::MoveError;
@@ -69,7 +69,7 @@ fn reply(job: &Job, asked: &Asked<'_>, question: Question) -> Answered {
 }
 
 /// Closes the deputies' descriptors of a file that the guests have closed for good.
-fn close_in_deputies(job: &mut Job, handle: u64) {
+pub fn close_in_deputies(job: &mut Job, handle: u64) {
     let Place::Away(away) = &mut job.place else { return };
 
     for member in &mut away.members {

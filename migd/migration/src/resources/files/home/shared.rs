@@ -18,6 +18,7 @@ use nix::fcntl::{FcntlArg, OFlag, fcntl};
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::os::fd::BorrowedFd;
 use std::path::Path;
+use wire::folders::Folders;
 use wire::session::Reply;
 
 /// The open files that a subtree has left with, and that others may have too.
@@ -92,15 +93,21 @@ type Wanted = (usize, u32, i32);
 /// Regular files and folders whose open file description a process outside the subtree holds too, so that their position
 /// is shared with it, as in `{ mosrun a; b; } > out`. Each is given by the index of its process and its own
 /// index there.
-pub fn shared_outside(family: &[(i32, &FilesImage)]) -> BTreeSet<(usize, u32)> {
+pub fn shared_outside(family: &[(i32, &FilesImage)], folders: &Folders) -> BTreeSet<(usize, u32)> {
+    // An output counts as shared in any case.
+    shared_among(family, |file, fd| !is_output(file, &[fd], folders))
+}
+
+/// Like [`shared_outside`], of the descriptors that `is_wanted` chooses.
+pub fn shared_among(
+    family: &[(i32, &FilesImage)],
+    is_wanted: impl Fn(&OpenFile, i32) -> bool,
+) -> BTreeSet<(usize, u32)> {
     let mut wanted: Vec<((u64, u64), Wanted)> = Vec::new();
     for (who, (_, files)) in family.iter().enumerate() {
         for fd in &files.fds {
             let Some(file) = files.files.get(fd.file as usize) else { continue };
-            // An output counts as shared in any case.
-            if matches!(file.kind, FileKind::Regular { .. } | FileKind::Directory)
-                && !is_output(file, &[fd.fd])
-            {
+            if matches!(file.kind, FileKind::Regular { .. } | FileKind::Directory) && is_wanted(file, fd.fd) {
                 wanted.push(((file.stat.0, file.stat.1), (who, fd.file, fd.fd)));
             }
         }
@@ -176,8 +183,9 @@ fn shared_by_comparison(pids: &[i32], files: Vec<((u64, u64), Wanted)>) -> BTree
 }
 
 /// Whether a file is an output, at one of the standard descriptors. Such a file was inherited, and may be
-/// shared with a process that cannot be seen from here, such as the one that has started a container.
-pub fn is_output(file: &OpenFile, fds: &[i32]) -> bool {
+/// shared with a process that cannot be seen from here, such as the one that has started a container. A file of the `folders` was opened on this
+/// node's own mount.
+pub fn is_output(file: &OpenFile, fds: &[i32], folders: &Folders) -> bool {
     let writes = file.flags as i32 & libc::O_ACCMODE != libc::O_RDONLY;
-    writes && fds.iter().any(|&fd| fd <= libc::STDERR_FILENO)
+    writes && fds.iter().any(|&fd| fd <= libc::STDERR_FILENO) && folders.of(&file.link).is_none()
 }

@@ -6,6 +6,7 @@ mod links;
 pub mod shared;
 mod watches;
 
+pub use file_system::flush;
 pub use shared::OnHost;
 
 use super::messages::Notice;

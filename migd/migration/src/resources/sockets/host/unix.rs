@@ -71,6 +71,10 @@ pub fn decide(
             && program::place_of(call.tid, &at_home, false) == Err(Errno::ENOENT);
         return Ok(if is_missing { Outcome::NATIVE } else { Outcome::Retreat(reason) });
     }
+    // In a shared folder, the kernel here would find home's file in its way.
+    if binds && path.parent().is_some_and(|folder| program::place_of(call.tid, folder, true) == Ok(None)) {
+        return Ok(Outcome::Retreat(reason));
+    }
     Ok(match program::place_of(call.tid, if binds { &start } else { &path }, true) {
         Ok(Some(directory)) if binds => Outcome::native_if(
             hooks.ask(Question::Bind { thread: call.tid as u32, directory, endpoint }),
