@@ -84,6 +84,9 @@ pub struct BenchArgs {
     /// A folder with sources that `make` builds, for `make`; tests/setup puts Lua's into target/programs/lua
     #[arg(long, value_name = "DIR")]
     package: Option<std::path::PathBuf>,
+    /// A folder for PYTHONPATH that has numpy, for `shared`; tests/setup makes target/programs/numpy
+    #[arg(long, value_name = "DIR")]
+    numpy: Option<std::path::PathBuf>,
 }
 
 /// Runs the benchmark.
@@ -91,7 +94,8 @@ pub fn main(arguments: &BenchArgs) -> Result<u8> {
     let place = Place::new(&arguments.name)?;
     let plan = Plan::new(arguments.short, arguments.repeat, arguments.sizes.clone(), arguments.rates.clone());
     let link_mbit_per_s = arguments.network.as_deref().and_then(plan::mbit_per_s);
-    let plan = Plan { package: arguments.package.clone(), link_mbit_per_s, ..plan };
+    let plan =
+        Plan { package: arguments.package.clone(), numpy: arguments.numpy.clone(), link_mbit_per_s, ..plan };
     let mut topics = Topic::value_variants().to_vec();
     topics.retain(|topic| arguments.only.is_empty() || arguments.only.contains(topic));
     topics.sort_by_key(|topic| topic.lab());
@@ -134,7 +138,7 @@ fn spec(lab: Lab, arguments: &BenchArgs) -> LabSpec {
             arguments.network.clone()
         },
         round_trip: arguments.round_trip,
-        shared: Vec::from_iter((lab == Lab::Queue).then(|| queues::SHARED.into())),
+        shared: Vec::from_iter(matches!(lab, Lab::Queue | Lab::SharedFolder).then(|| queues::SHARED.into())),
         ..LabSpec::default()
     }
 }

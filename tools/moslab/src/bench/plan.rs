@@ -47,6 +47,8 @@ pub enum Topic {
     Walks,
     /// Other work on home's files, away against at home
     Files,
+    /// Work in a shared folder, away against at home
+    Shared,
     /// The build of `--package` with `--spread` on three nodes, against one node
     Make,
     /// A dozen jobs on three nodes, against one node
@@ -69,6 +71,7 @@ impl Topic {
             Topic::Link => Lab::SlowLink,
             Topic::Balancer | Topic::Faults => Lab::Three,
             Topic::Shares | Topic::Make | Topic::Spread => Lab::ThreeWithShares,
+            Topic::Shared => Lab::SharedFolder,
             Topic::Queue => Lab::Queue,
             _ => Lab::Two,
         }
@@ -79,6 +82,7 @@ impl Topic {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Lab {
     Two,
+    SharedFolder,
     SlowLink,
     Three,
     /// Each node has a share of the CPUs for itself.
@@ -105,6 +109,8 @@ pub struct Plan {
     pub link_mib: u64,
     /// The folder of a package that `make` builds.
     pub package: Option<std::path::PathBuf>,
+    /// A folder for `PYTHONPATH` that has numpy.
+    pub numpy: Option<std::path::PathBuf>,
     /// The rate of the links, if they have one.
     pub link_mbit_per_s: Option<f64>,
 }
@@ -127,6 +133,7 @@ impl Plan {
             heap_mib,
             link_mib,
             package: None,
+            numpy: None,
             link_mbit_per_s: None,
         }
     }

@@ -9,26 +9,26 @@ use anyhow::Result;
 
 /// A command that is timed. It runs in `/srv`. `COUNT` stands for 10,000 and `MIB` for the plan's size, or for less with
 /// `--short`.
-pub struct Case {
-    name: &'static str,
-    command: &'static str,
+pub struct Case<'a> {
+    name: &'a str,
+    command: &'a str,
     /// Whether the shell has run the command before.
     is_repeated: bool,
     /// Greatest time away ÷ time at home, if anything is wanted.
     wanted: Option<f64>,
 }
 
-impl Case {
+impl<'a> Case<'a> {
     /// A command that has run before.
-    pub const fn again(name: &'static str, command: &'static str, wanted: f64) -> Case {
+    pub const fn again(name: &'a str, command: &'a str, wanted: f64) -> Self {
         Case { name, command, is_repeated: true, wanted: Some(wanted) }
     }
 
-    const fn first(name: &'static str, command: &'static str) -> Case {
+    const fn first(name: &'a str, command: &'a str) -> Self {
         Case { name, command, is_repeated: false, wanted: None }
     }
 
-    const fn second(name: &'static str, command: &'static str) -> Case {
+    const fn second(name: &'a str, command: &'a str) -> Self {
         Case { name, command, is_repeated: true, wanted: None }
     }
 }
@@ -97,7 +97,7 @@ pub fn measure(session: &Session<'_>, topic: Topic) -> Result<Measure> {
     Ok(measure)
 }
 
-fn filled(session: &Session<'_>, command: &str) -> String {
+pub fn filled(session: &Session<'_>, command: &str) -> String {
     let count = if session.plan.short { "200" } else { "10000" };
     command.replace("COUNT", count).replace("MIB", &session.plan.size_mib.to_string())
 }

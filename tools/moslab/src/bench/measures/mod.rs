@@ -8,6 +8,7 @@ mod files;
 mod freeze;
 mod queue;
 mod revisit;
+mod shared;
 mod shares;
 mod slowdown;
 mod spread;
@@ -54,6 +55,7 @@ impl Session<'_> {
             Topic::Large | Topic::Cc | Topic::Python | Topic::Walks | Topic::Files => {
                 files::measure(self, topic)
             }
+            Topic::Shared => shared::measure(self),
             Topic::Make => spread::make(self),
             Topic::Spread => spread::measure(self),
             Topic::Faults => faults::measure(self),
