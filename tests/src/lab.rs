@@ -146,7 +146,13 @@ impl Lab {
         if let Some(time) = std::env::var("ROUND_TRIP").ok().filter(|_| !options.contains(&"--round-trip")) {
             up.args(["--round-trip", &time]);
         }
+        let shares_srv = std::env::var_os("SHARED_SRV").is_some();
+        up.args(shares_srv.then_some(["--set", r#"shared=["/srv"]"#]).into_iter().flatten());
         Ran::of(&mut up).ok();
+        for node in (2..=nodes).filter(|_| shares_srv) {
+            lab.sh(&format!("node{node}"), &format!("mount --bind {} /srv", lab.srv("node1", "").display()))
+                .ok();
+        }
         if let Ok(script) = std::env::var("NODE_SETUP") {
             for node in 1..=nodes {
                 lab.sh(&format!("node{node}"), &script).ok();

@@ -155,7 +155,9 @@ impl Job {
                 self.write([Entry::Stay(self.destination.folder.join(name).into())]);
                 serde_json::to_vec(&Some((&self.destination.folder, &self.destination.owner)))
             }
-            Question::Detached(_) | Question::Ties => return Err(io::ErrorKind::InvalidInput.into()),
+            Question::Detached(_) | Question::HasJournal | Question::Ties => {
+                return Err(io::ErrorKind::InvalidInput.into());
+            }
         };
         io::Write::write_all(&mut &*stream, &answer?)
     }

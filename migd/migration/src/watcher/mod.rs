@@ -83,6 +83,7 @@ enum Question {
         is_away: bool,
     },
     Marked,
+    HasJournal,
     Leave(PathBuf),
     Detached(Scope),
     Ties,
@@ -150,6 +151,11 @@ impl Watcher {
         self.ask(pid, Question::Marked, ANSWER_LIMIT)
     }
 
+    /// Whether the changes of a process are noted for a checkpoint of it or of an ancestor.
+    pub fn has_journal(&self, pid: i32) -> bool {
+        self.ask(pid, Question::HasJournal, ANSWER_LIMIT).unwrap_or(false)
+    }
+
     /// Notes that a process leaves home, with a generation of this name. Returns the folder and the owner for that, if the process
     /// has a journal.
     pub fn leave(&self, pid: i32, name: PathBuf) -> Option<(PathBuf, Owner)> {
@@ -191,7 +197,10 @@ impl Hub {
         let (pid, question): (i32, Question) = serde_json::from_str(&line)?;
         self.pump();
         let key_of = |pid| Some((pid, Stat::read(pid).ok()?.number(22)?));
+        let above = std::iter::successors(Some(pid), |pid| process::parent(*pid).filter(|it| *it > 1));
+        let journaled = || above.filter_map(key_of).find(|key| self.jobs.contains_key(key));
         let key = match &question {
+            Question::HasJournal => return Ok(serde_json::to_writer(stream, &journaled().is_some())?),
             Question::Detached(scope) => {
                 let thread = footprint::start(pid, scope.clone(), Arc::clone(&self.mounts))?;
                 self.footprints.insert(key_of(pid).ok_or(io::ErrorKind::NotFound)?, thread);
@@ -207,9 +216,7 @@ impl Hub {
                 self.footprints
                     .values()
                     .for_each(|job| _ = job.tell(footprint::Message::Leaves { pid, shepherd }));
-                let above =
-                    std::iter::successors(Some(pid), |pid| process::parent(*pid).filter(|it| *it > 1));
-                above.filter_map(key_of).find(|key| self.jobs.contains_key(key))
+                journaled()
             }
             _ => key_of(pid),
         };

@@ -214,6 +214,14 @@ fn a_job_that_could_tell_the_difference_goes_through_home() {
         running.end().ok();
         lab.sh("node1", "rm /srv/jobs/end").ok();
     }
+    // A single checkpoint needs the journal too.
+    let running = start(&lab, &format!("sh -c '{waits}'"));
+    lab.sh("node1", "mosctl checkpoint job:away --to /srv/jobs/single").ok();
+    move_through_home(&lab, "node2", "the job has checkpoints");
+    lab.put("jobs/end", "");
+    running.end().ok();
+    lab.sh("node1", "rm /srv/jobs/end").ok();
+
     let running = start(&lab, &format!("sh -c 'sh -c \"{waits}\" & echo $! >/srv/jobs/child; wait'"));
     let child = lab.until("node1", "grep . /srv/jobs/child && mosps | grep -qw $(cat /srv/jobs/child)");
     let said = lab.sh("node1", &format!("migrate {} node2", child.trim())).ok();

@@ -209,6 +209,10 @@ impl Phases for Out {
 
     fn pre_copy(&mut self, home: &mut Home) -> Vec<HomeEvent> {
         home.resources.folders.follow(&mut home.job, &self.host);
+        // The job has got its first checkpoint since the offer of the folders.
+        if self.departure.is_some() && home.job.folders.any_is_writable() {
+            self.refusal.get_or_insert(MoveError::Unsettled);
+        }
         match self.refusal.take().map_or_else(|| self.send_ahead(home), Err) {
             Ok(()) => vec![HomeEvent::Converged],
             Err(error) => self.failed(home, error),

@@ -71,7 +71,7 @@ pub fn welcome(
         command: process::command_line(pid),
         clocks_ns: process::clocks_of_ns(pid),
         keeps_memory,
-        folders: home.resources.folders.offer(&home.job),
+        folders: home.resources.folders.offer(&home.job, &home.resources.checkpoints),
         setup: Setup {
             hostname,
             domainname,

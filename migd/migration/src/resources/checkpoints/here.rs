@@ -102,6 +102,11 @@ impl Checkpoints {
         Ok(())
     }
 
+    /// Whether a restore of the job would need to know what it changes from now on.
+    pub fn has_journal(&self, job: &Job) -> bool {
+        job.has_checkpoints() || self.watcher.has_journal(job.args.pid)
+    }
+
     /// Prepares the move with this epoch, if the job has checkpoints.
     pub fn depart(&mut self, job: &mut Job, epoch: u64) -> Option<Departure> {
         let secret = self.secret;

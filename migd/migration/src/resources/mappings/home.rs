@@ -17,7 +17,6 @@ use crate::job::host_link::HostLink;
 use crate::job::{Job, Place};
 use crate::preflight::shareable::{Cleared, Shareable};
 use crate::preflight::{self, Inventories};
-use crate::resources::folders::home::goes_along;
 use crate::resources::interface::{Answered, Asked, HomeSide};
 use anyhow::Result;
 use checkpoint::image::{Backing, ProcessImage};
@@ -150,7 +149,7 @@ impl AtHome {
             let link = format!("/proc/{pid}/map_files/{:x}-{:x}", vma.start, vma.end);
             let opened =
                 as_user::open_mapped(link.as_ref(), File::options().read(true)).map_err(MoveError::failed)?;
-            if goes_along(&job.folders, &file.path, file.deleted) {
+            if !file.deleted && job.folders.of(&file.path).is_some() {
                 // The host's opens of its own mount are no rival's.
                 self.guard().inspect(|guard| guard.remove(opened.as_fd()));
                 continue;

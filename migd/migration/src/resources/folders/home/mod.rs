@@ -8,6 +8,7 @@ use super::messages::{Part, Question, Taken};
 use crate::error::MoveError;
 use crate::job::host_link::HostLink;
 use crate::job::{Job, Place};
+use crate::resources::checkpoints::Checkpoints;
 use crate::resources::files::home::close_in_deputies;
 use crate::resources::interface::{Answered, Asked, HomeSide};
 use checkpoint::image::{FileKind, OpenFile, ProcessImage, codec};
@@ -16,6 +17,7 @@ use machine::shared_folder::Folder;
 use nix::errno::Errno;
 use obstacles::Subtree;
 use std::collections::BTreeSet;
+use std::path::PathBuf;
 use wire::folders::{Folders, Offer};
 use wire::session::Reply;
 
@@ -35,7 +37,7 @@ pub struct AtHome {
 
 impl AtHome {
     /// The folders for the next host.
-    pub fn offer(&mut self, job: &Job) -> Offer {
+    pub fn offer(&mut self, job: &Job, checkpoints: &Checkpoints) -> Offer {
         if matches!(job.place, Place::Away(_)) {
             // In any other folder, the guests may have files of home's open.
             let (folders, user) = (job.folders.clone(), job.users.only().cloned());
@@ -46,10 +48,17 @@ impl AtHome {
         else {
             return Offer::default();
         };
+        if checkpoints.has_journal(job) {
+            let why = |name: &PathBuf| {
+                format!("{}: the job has checkpoints, for which home notes each change", name.display())
+            };
+            self.through_home = job.args.shared.iter().map(why).collect();
+            return Offer::default();
+        }
         let mut folders = Folders::default();
         for name in &job.args.shared {
             let folder = Folder::find(name, &subtree.rights());
-            match folder.and_then(|folder| subtree.check(job, &folder, self.is_whole_job).map(|()| folder)) {
+            match folder.and_then(|folder| subtree.check(&folder, self.is_whole_job).map(|()| folder)) {
                 Ok(folder) => folders.0.push(folder),
                 Err(why) => self.through_home.push(format!("{}: {why}", name.display())),
             }
@@ -127,7 +136,7 @@ impl HomeSide for AtHome {
             return Ok(());
         }
         let subtree = Subtree::frozen(images);
-        if job.folders.0.iter().any(|folder| subtree.check(job, folder, self.is_whole_job).is_err()) {
+        if job.folders.0.iter().any(|folder| subtree.check(folder, self.is_whole_job).is_err()) {
             return Err(MoveError::Unsettled);
         }
         let write_back = |image: &ProcessImage| {

@@ -3,7 +3,6 @@
 //! A file must not be reached both ways, through home and by the host's mount, as each way has caches of its own.
 
 use super::super::caches::is_removed;
-use crate::job::Job;
 use crate::resources::files::home::shared_among;
 use checkpoint::image::{FileKind, FilesImage, LockKind, OpenFile, ProcessImage};
 use checkpoint::inspect::family::Family;
@@ -68,7 +67,7 @@ impl<'a> Subtree<'a> {
     }
 
     /// Fails with the reason why the subtree has to reach a folder through home.
-    pub fn check(&self, job: &Job, folder: &Folder, is_whole_job: bool) -> Result<(), String> {
+    pub fn check(&self, folder: &Folder, is_whole_job: bool) -> Result<(), String> {
         let is_inside = |process: &Process| {
             let differs = |link| match proc::link(live_tid(process.pid), link) {
                 Ok(its) => proc::link(std::process::id() as i32, link).is_ok_and(|ours| ours != its),
@@ -78,7 +77,6 @@ impl<'a> Subtree<'a> {
         };
         let is_writable = folder.is_writable();
         let obstacles = [
-            (job.has_checkpoints(), "the job has checkpoints, for which home notes each change"),
             (self.0.iter().any(|it| it.creds.owner() != self.user().owner()), "the job has several users"),
             (self.0.iter().any(is_inside), "the job has mounts or users of its own"),
             // A message through the folder could overtake home's news of another file.
