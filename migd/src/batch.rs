@@ -2,6 +2,7 @@
 
 use crate::api::server::{self, Slots};
 use crate::api::verbs;
+use crate::checkpoints::watcher;
 use crate::guests::quota::parent_groups;
 use crate::jobs::lookup;
 use crate::node::users::Caller;
@@ -132,6 +133,10 @@ impl Cluster for Link {
             .chain(arguments.iter().chain(&groups).map(String::as_str))
             .collect();
         shepherds::spawn(&words, None).map(drop)
+    }
+
+    fn follow_launcher(&self, pid: i32) -> Later<'_, ()> {
+        Box::pin(watcher::follow_launcher(&self.0, pid))
     }
 
     fn pulse(&self) -> Pulse {

@@ -2,7 +2,7 @@
 
 use crate::api::{page, server, settings};
 use crate::balancer::{clearing, driver, eviction};
-use crate::checkpoints::{self, shutdown, takeover};
+use crate::checkpoints::{self, takeover};
 use crate::cluster::{load_gossip, membership, peers, seeds};
 use crate::events::hook;
 use crate::guests::admission::user_numbers;
@@ -11,7 +11,7 @@ use crate::jobs::{lookup, registry};
 use crate::moves::{home_shepherds, rescue, retreats};
 use crate::node::{processes, service_manager, switches};
 use crate::start::binding;
-use crate::{Daemon, ReadSettings, State, batch, port, sampler, shepherds};
+use crate::{Daemon, ReadSettings, State, batch, port, rehoming, sampler, shepherds, shutdown};
 use anyhow::Context;
 use api::advice::advised;
 use api::client::LOCK_FILE;
@@ -31,6 +31,8 @@ use tokio::sync::{Notify, mpsc, oneshot};
 
 /// Packets of the membership protocol that may wait to be taken in.
 const MEMBERSHIP_QUEUE: usize = 1024;
+/// How long a shutdown waits for jobs to get other homes.
+const EVACUATION_LIMIT: Duration = Duration::from_mins(10);
 
 /// `migd` without a subcommand: runs the daemon until SIGTERM or SIGINT. Flags override the file, which is read again at SIGHUP.
 ///
@@ -164,8 +166,18 @@ fn find_shepherds(daemon: &Arc<Daemon>) {
     }
 }
 
-/// Brings processes home and sends guests home as far as time allows, takes last checkpoints, and leaves the cluster.
+/// Evacuates a machine that shuts down. Brings processes home and sends guests home as far as time allows, takes last checkpoints, and leaves the cluster.
 async fn stop(daemon: &Arc<Daemon>) {
+    if !daemon.config.shared.is_empty() && shutdown::is_under_way().await {
+        tracing::info!("the machine shuts down: jobs get other homes");
+        service_manager::tell(&format!(
+            "STOPPING=1\nEXTEND_TIMEOUT_USEC={}",
+            (2 * EVACUATION_LIMIT).as_micros()
+        ));
+        if tokio::time::timeout(EVACUATION_LIMIT, rehoming::before_shutdown(daemon)).await.is_err() {
+            tracing::warn!("not all jobs have got other homes in time");
+        }
+    }
     let limit = clearing::time_to_stop(daemon);
     tracing::info!(?limit, "stopping");
     daemon.takeovers.set_shutting_down(true);

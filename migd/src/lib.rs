@@ -5,10 +5,10 @@
 //!
 //! | module | does |
 //! |---|---|
-//! | `daemon` | starts and stops all tasks |
+//! | `daemon`, `shutdown` | starts and stops all tasks; acts when the machine is about to stop |
 //! | `port`, `batch` | the TCP port, for peers, sessions and new nodes; what the batch queue needs of this node |
 //! | `api` | the commands' socket and the web page |
-//! | `rehoming` | gives detached jobs other homes |
+//! | `rehoming` | gives detached jobs and those of the queue other homes |
 //! | `start`, `sampler` | takes in new jobs; looks at `/proc` every second |
 //! | `balancer`, `checkpoints` | carries out what `loadsched` decides; keeps a shepherd with each job that has checkpoints |
 //! | `moves` | migrations of this home's processes, and their home shepherds |
@@ -36,6 +36,7 @@ mod port;
 mod rehoming;
 mod sampler;
 mod shepherds;
+mod shutdown;
 mod start;
 
 use crate::api::Api;
@@ -64,6 +65,7 @@ use crate::node::settings::LiveSettings;
 use crate::node::switches::Orders;
 use crate::node::users::Users;
 use crate::port::relayed::Relayed;
+use crate::rehoming::arriving::Adoptions;
 use ::api::{MigrationInfo, NodeInfo};
 use parking_lot::{Mutex, MutexGuard};
 use setup::config::Config;
@@ -122,6 +124,7 @@ struct State {
     guests: Guests,
     moves: Moves,
     homes: Homes,
+    adoptions: Adoptions,
     events: Events,
     policy: Policy,
 }
@@ -157,6 +160,7 @@ impl State {
             guests: Guests::default(),
             moves: Moves::new(&config.state_dir),
             homes: Homes::default(),
+            adoptions: Adoptions::default(),
             events: Events::new(&config.name),
             policy: Policy::default(),
         })

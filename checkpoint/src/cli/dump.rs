@@ -7,9 +7,10 @@ use super::caller::Caller;
 use super::interrupt::Interrupt;
 use super::place::{self, Sink};
 use super::{
-    FAILED, Failure, INTERRUPTED, Location, NOT_MIGRATABLE, REFUSED, USAGE, away, bytes, handover, own_pids,
-    programs, worker,
+    FAILED, Failure, INTERRUPTED, Location, NOT_MIGRATABLE, REFUSED, USAGE, away, bytes, own_pids, programs,
+    worker,
 };
+use crate::dump::objects::Object;
 use crate::dump::tree::{self, FrozenTree};
 use crate::dump::{DumpError, Run, marks, objects};
 use crate::holder::Holder;
@@ -22,7 +23,7 @@ use crate::restore::{dry_run, reap};
 use crate::tracee::{Recovered, TraceeError, recover};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::{Pid, getegid, getgroups};
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
@@ -72,9 +73,6 @@ pub struct DumpArguments {
     /// Print what was done as JSON
     #[arg(long)]
     json: bool,
-    /// Offer it to another node, for migd; once for each shared folder
-    #[arg(long, hide = true, value_name = "DIR")]
-    hand_over: Vec<PathBuf>,
     /// The standard output is the job's.
     #[arg(skip)]
     is_quiet: bool,
@@ -93,7 +91,7 @@ fn compression(text: &str) -> Result<Compress, String> {
 
 /// An error of a dump. The process runs on in each case.
 #[derive(Debug, thiserror::Error)]
-enum Error {
+pub(super) enum Error {
     #[error(transparent)]
     Tracee(#[from] TraceeError),
     #[error(transparent)]
@@ -110,8 +108,6 @@ enum Error {
     Unrestorable(Vec<Blocker>),
     #[error("process {0} stands for a program that ran on another node, and nobody sees to it")]
     Forsaken(i32),
-    #[error("no other node has taken it")]
-    Kept,
     #[error("a signal asked this program to end")]
     Interrupted,
 }
@@ -160,6 +156,16 @@ pub fn whole_tree(child: i32, to: &Path) -> Result<(), Failure> {
             Err(Failure::new(exit, "the job was not saved; it runs on", "see above", "send the signal again"))
         }
     }
+}
+
+/// Fails if a process or one of its descendants has something that no image holds. Nothing is stopped for that.
+pub(super) fn check_tree(pid: i32) -> Result<(), Failure> {
+    let arguments = clap::Parser::parse_from(["dump", &pid.to_string(), "--tree", "--to=."]);
+    let (found, blockers) = look_again(&arguments).map_err(|error| not_looked_at(pid, &error))?;
+    if !blockers.is_empty() {
+        return Err(blocked(&arguments, &blockers));
+    }
+    make_whole(pid, &found).map_err(|error| failure(&arguments, &error))
 }
 
 fn dump(arguments: &DumpArguments, caller: Option<&Caller>) -> Result<(), Failure> {
@@ -303,12 +309,8 @@ fn blockers_of(root: i32, found: &[(i32, Inventory)]) -> Vec<Blocker> {
     found.iter().flat_map(of_one).collect()
 }
 
-fn save(
-    (arguments, caller): (&DumpArguments, Option<&Caller>),
-    found: &[(i32, Inventory)],
-    sink: Sink,
-    interrupt: &Interrupt,
-) -> Result<(StreamStats, usize, Option<u32>), Error> {
+/// Removes what a killed tracer has left in the processes.
+fn make_whole(root: i32, found: &[(i32, Inventory)]) -> Result<(), Error> {
     for &(pid, ref inventory) in found {
         // A process without a mapping like a stub's need not be examined again.
         if !inventory.vmas.iter().any(stub::may_be_code) {
@@ -317,13 +319,23 @@ fn save(
         // A stub without a tracer was left by another `migckpt` or shepherd that was killed.
         let found = match recover(pid) {
             // A descendant that has ended since the look has nothing to be saved.
-            Err(TraceeError::Died { .. }) if pid != arguments.pid => continue,
+            Err(TraceeError::Died { .. }) if pid != root => continue,
             found => found?,
         };
         if found == Recovered::Parked {
             return Err(Error::Forsaken(pid));
         }
     }
+    Ok(())
+}
+
+fn save(
+    (arguments, caller): (&DumpArguments, Option<&Caller>),
+    found: &[(i32, Inventory)],
+    sink: Sink,
+    interrupt: &Interrupt,
+) -> Result<(StreamStats, usize, Option<u32>), Error> {
+    make_whole(arguments.pid, found)?;
     if let Some((pid, _)) = found.iter().find(|(pid, _)| linux::landlock::confines(*pid) == Some(true)) {
         let text = "is in a Landlock sandbox, whose rules cannot be read: it is restored without them";
         let _ = writeln!(std::io::stderr().lock(), "migckpt: process {pid} {text}");
@@ -339,22 +351,12 @@ fn save(
         let what = "it has just made a child process".to_string();
         return Err(Error::Blocked(vec![Blocker { kind: "tree", what }]));
     }
-    let is_handed_over = !arguments.hand_over.is_empty();
-    let written = write(&mut frozen, (arguments, caller), sink, interrupt).and_then(|written| {
-        if is_handed_over && !handover::offer(&mut frozen, &arguments.to)? {
-            Err(Error::Kept)
-        } else {
-            Ok(written)
-        }
-    });
-    match written {
+    match write(&mut frozen, (arguments, caller), sink, interrupt) {
         Ok((stats, images, holder)) => {
             let processes = frozen.pids().len();
             let_go(frozen, arguments)?;
             // The files are linked after the freeze, so that no process waits for that.
-            if let (Location::Directory(to), false) =
-                (Location::of(&arguments.to), arguments.with_programs || is_handed_over)
-            {
+            if let (Location::Directory(to), false) = (Location::of(&arguments.to), arguments.with_programs) {
                 programs::keep(&to, &images);
             }
             drop(images);
@@ -380,9 +382,6 @@ fn write(
     blockers.extend(
         inspect::new_surroundings(frozen.pids(), Rules::Standalone).into_iter().map(|(_, blocker)| blocker),
     );
-    if !arguments.hand_over.is_empty() {
-        blockers.extend(inspect::ties::of(&images, &arguments.hand_over));
-    }
     if !blockers.is_empty() {
         return Err(Error::Blocked(blockers));
     }
@@ -393,9 +392,6 @@ fn write(
         return Err(Error::Blocked(unreachable));
     }
     marks::add(&frozen.pids(), &mut images);
-    if !arguments.hand_over.is_empty() {
-        handover::mark_whole(&mut images);
-    }
     images[0].supplement.went_on = arguments.leave_running || arguments.leave_stopped;
     if !arguments.elsewhere {
         let obstacles = dry_run::obstacles(&images, objects.iter().map(|object| &object.image));
@@ -411,18 +407,36 @@ fn write(
         }
         _ => None,
     };
-    let mut stream = StreamWriter::new(sink, Options { compress: arguments.compress })?;
+    let (contents, out) = ((&mut images[..], &objects[..]), (sink, arguments.compress));
+    let (sink, stats) = stream(frozen, contents, &BTreeMap::new(), out, &|| interrupt.came())?;
+    sink.settle()?;
+    if interrupt.came() {
+        return Err(Error::Interrupted);
+    }
+    sink.commit()?;
+    Ok((stats, images, holder))
+}
+
+/// Writes the states, objects and memory of frozen processes. `carried`: ranges that are left out, by the PIDs in the images.
+pub(super) fn stream<W: Write>(
+    frozen: &FrozenTree,
+    (images, objects): (&mut [ProcessImage], &[Object]),
+    carried: &BTreeMap<i32, Vec<(u64, u64)>>,
+    (out, compress): (W, Compress),
+    is_called_off: &dyn Fn() -> bool,
+) -> Result<(W, StreamStats), Error> {
+    let mut stream = StreamWriter::new(out, Options { compress })?;
     let vdso = images[0].mm.vdso.clone();
     for image in images.iter_mut().skip(1).filter(|image| image.mm.vdso == vdso) {
         // The stream needs equal contents only once.
         image.mm.vdso.clear();
     }
-    for image in &images {
+    for image in &*images {
         stream.state(image)?;
     }
-    for object in &objects {
+    for object in objects {
         stream.object(&object.image)?;
-        object.for_each_run(|offset, bytes| match interrupt.came() {
+        object.for_each_run(|offset, bytes| match is_called_off() {
             true => Err(Error::Interrupted),
             false => Ok(stream.data(offset, bytes)?),
         })?;
@@ -431,8 +445,9 @@ fn write(
         if index > 0 || !objects.is_empty() {
             stream.process(index)?;
         }
-        frozen.for_each_run(&images, index, |run| {
-            if interrupt.came() {
+        let carried = carried.get(&images[index].pid).map_or(&[][..], Vec::as_slice);
+        frozen.for_each_run_outside(images, index, carried, |run| {
+            if is_called_off() {
                 return Err(Error::Interrupted);
             }
             match run {
@@ -443,13 +458,7 @@ fn write(
             Ok::<(), Error>(())
         })?;
     }
-    let (sink, stats) = stream.finish()?;
-    sink.settle()?;
-    if interrupt.came() {
-        return Err(Error::Interrupted);
-    }
-    sink.commit()?;
-    Ok((stats, images, holder))
+    Ok(stream.finish()?)
 }
 
 /// Ends the processes or lets them go, after their image is safe.
@@ -532,7 +541,7 @@ fn blocked(arguments: &DumpArguments, blockers: &[Blocker]) -> Failure {
 }
 
 /// Describes the first blockers. A large family may have very many, and a screenful is enough to act on.
-fn named(blockers: &[Blocker]) -> Vec<String> {
+pub(super) fn named(blockers: &[Blocker]) -> Vec<String> {
     const MOST: usize = 16;
     let mut lines: Vec<String> = blockers.iter().take(MOST).map(Blocker::to_string).collect();
     if blockers.len() > MOST {

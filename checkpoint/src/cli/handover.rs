@@ -1,79 +1,184 @@
-//! Hands processes from one machine to another, by an image in a folder that both have (docs/internals/homes.md).
-//!
-//! The dump keeps the originals frozen, and puts the file `offer` beside the image. The side that renames this file goes on, and
-//! the other one ends its processes. So one copy runs, whichever program or link fails. Each side has a daemon at its standard
-//! input and output, and decides by the file alone when that is gone.
+//! What `migckpt` does with the processes when a job gets another home (docs/internals/homes.md). A [`Carrier`] has the
+//! connections, sends the memory ahead, and decides where the job goes on.
 
-use super::{Failure, NOT_MIGRATABLE, line, place};
-use crate::dump::tree::FrozenTree;
-use crate::image::ProcessImage;
+use super::child::wait_for;
+use super::interrupt::{Held, Interrupt};
+use super::{FAILED, Failure, NOT_MIGRATABLE, away, dump, own_pids, programs, worker};
+use crate::dump::objects::{self, Object};
+use crate::dump::tree::{self, FrozenTree};
+use crate::image::stream::Compress;
+use crate::image::{Backing, ProcessImage};
 use crate::inspect::marks::{self, Change};
 use crate::inspect::ties::is_installed;
+use crate::inspect::{self, Blocker, Rules};
+use crate::tracee::siginfo::signal_number;
+use linux::ptrace::peek_siginfo;
+use std::collections::BTreeMap;
 use std::ffi::OsStr;
 use std::fs::{self, File};
-use std::io::{self, ErrorKind};
+use std::io::Write;
 use std::os::unix::ffi::OsStrExt;
-use std::path::Path;
-use std::time::Duration;
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+use std::process::ExitCode;
+use std::time::{Duration, Instant};
 
-/// A command's line when its processes stand ready, and its daemon's line when the job is to run at the new home, or does.
-pub const READY: &str = "ready";
-/// See [`READY`].
-pub const GO: &str = "go";
-/// The restore's line when the processes run.
-pub const RUNS: &str = "runs";
+pub use super::own_pids::restorers;
 
-/// The names of the file: at first, and after a rename by the new home or the old one.
-const OFFER: &str = "offer";
-const TAKEN: &str = "taken";
-const KEPT: &str = "kept";
+/// How often processes are frozen before a blocker counts. It may pass, such as a file that the loader of a new program has open.
+const TRIES: u64 = 8;
 
-/// Reads the daemon's line. Returns whether it is [`GO`].
-fn hears_go() -> bool {
-    line(READY);
-    io::stdin().lines().next().is_some_and(|said| said.is_ok_and(|said| said == GO))
+/// The two ends of the way between two homes. An error is the reason why the job stays.
+pub struct Carrier {
+    /// Hands the process with this PID over, with its descendants.
+    pub send: fn(i32) -> Result<(), String>,
+    /// Takes a job over, in the first process of a PID namespace. Returns the PID of the job's root, which runs.
+    pub receive: fn() -> Result<i32, String>,
 }
 
-/// Renames the offer, or finds that it is gone. Returns whether it has this name afterwards.
-fn claim(folder: &Path, name: &str) -> bool {
-    let is_gone =
-        |error: &io::Error| matches!(error.kind(), ErrorKind::NotFound | ErrorKind::StaleNetworkFileHandle);
-    // Nothing can be decided while the file server fails.
-    while fs::rename(folder.join(OFFER), folder.join(name)).is_err_and(|error| !is_gone(&error)) {
-        std::thread::sleep(Duration::from_secs(1));
+fn refusal(why: String) -> Failure {
+    Failure::new(NOT_MIGRATABLE, "the job keeps its home", why, "it goes on there")
+}
+
+fn in_words(blockers: &[Blocker]) -> String {
+    dump::named(blockers).join("; ")
+}
+
+fn path(bytes: &[u8]) -> &Path {
+    Path::new(OsStr::from_bytes(bytes))
+}
+
+/// Carries out `migckpt hand-over`.
+pub(super) fn hand_over(pid: i32, carrier: &Carrier) -> Result<ExitCode, Failure> {
+    let send = |pid: i32| {
+        away::check("the job keeps its home", &inspect::tree::descendants(pid))?;
+        dump::check_tree(pid)?;
+        let is_confined = |pid: &i32| linux::landlock::confines(*pid) == Some(true);
+        if let Some(pid) = inspect::tree::descendants(pid).into_iter().find(is_confined) {
+            return Err(refusal(format!(
+                "process {pid} is in a Landlock sandbox, whose rules cannot be read"
+            )));
+        }
+        // The end of the daemon's connection calls the change off, and no signal does.
+        let _held = Interrupt::hold().map_err(|errno| refusal(errno.to_string()))?;
+        (carrier.send)(pid).map(|()| ExitCode::SUCCESS).map_err(refusal)
+    };
+    let (pid, here) = (own_pids::restored_by(pid), |pid: i32| worker::run(pid, || send(pid)));
+    match own_pids::Namespaces::of(pid) {
+        Some(namespaces) => namespaces.enter(here).map(ExitCode::from),
+        None => here(pid),
     }
-    // NFS may report a failure of a rename that it has made (rename(2)).
-    folder.join(name).exists()
 }
 
-/// Gives installed files marks by which another machine can tell that it has equal ones.
-pub(super) fn mark_whole(images: &mut [ProcessImage]) {
-    let marks = images.iter_mut().flat_map(|image| &mut image.supplement.marks);
-    marks.filter(|mark| is_installed(Path::new(OsStr::from_bytes(&mark.path)))).for_each(marks::complete);
+/// Carries out `migckpt restore --take-over`. The job's PIDs are not known yet, so it always gets a namespace for them.
+pub(super) fn take_over(carrier: &Carrier) -> Result<ExitCode, Failure> {
+    own_pids::run(|outside| {
+        let signals = Held::hold()
+            .map_err(|errno| Failure::new(FAILED, "cannot hold signals back", errno, "try again"))?;
+        let pid = (carrier.receive)().map_err(refusal)?;
+        Ok(outside.end(wait_for(pid, &signals)?))
+    })
 }
 
-/// Offers frozen processes whose image is whole. Returns whether the other machine has taken them.
-pub(super) fn offer(frozen: &mut FrozenTree, folder: &Path) -> io::Result<bool> {
-    // If this program is killed, they must not go on beside their copy.
-    frozen.end_with_tracer().map_err(io::Error::other)?;
-    File::create_new(folder.join(OFFER))?;
-    let runs_there = hears_go();
-    // If somebody has removed the folder, the offer has neither name.
-    let is_taken = runs_there || !claim(folder, KEPT) && folder.join(TAKEN).exists();
-    if runs_there || !is_taken {
-        // Otherwise the image may be all that is left of the job.
-        let _ = fs::remove_dir_all(folder);
+/// Frozen processes without ties to this machine. Dropped, they run on.
+pub struct Departing {
+    /// The processes.
+    pub tree: FrozenTree,
+    /// Their states.
+    pub images: Vec<ProcessImage>,
+    /// When their freeze began.
+    pub since: Instant,
+    objects: Vec<Object>,
+}
+
+impl Departing {
+    /// Freezes a process and its descendants. `shared`: the folders that all machines have. `scratch`: the files that go along.
+    pub fn freeze(root: i32, shared: &[PathBuf], scratch: &[PathBuf]) -> Result<Departing, String> {
+        let mut tries = 0;
+        loop {
+            tries += 1;
+            match Departing::try_once(root, shared, scratch).map_err(|error| error.to_string())? {
+                Ok(departing) => return Ok(departing),
+                Err(blockers) if tries == TRIES => return Err(in_words(&blockers)),
+                Err(_) => std::thread::sleep(Duration::from_millis(5 * tries)),
+            }
+        }
     }
-    Ok(is_taken)
+
+    fn try_once(
+        root: i32,
+        shared: &[PathBuf],
+        scratch: &[PathBuf],
+    ) -> Result<Result<Departing, Vec<Blocker>>, dump::Error> {
+        let (since, mut tree) = (Instant::now(), FrozenTree::freeze(root)?);
+        let (pids, mut images) = (tree.pids(), tree.read()?);
+        let mut blockers = tree::blockers(&images);
+        blockers
+            .extend(inspect::new_surroundings(tree.pids(), Rules::Standalone).into_iter().map(|one| one.1));
+        blockers.extend(inspect::ties::of(&images, &[shared, scratch].concat()));
+        if !blockers.is_empty() {
+            return Ok(Err(blockers));
+        }
+        let objects = objects::collect_with(&pids, &mut images, Rules::Standalone, false)?;
+        let unreachable = objects::unreachable(&images, &objects);
+        if !unreachable.is_empty() {
+            return Ok(Err(unreachable));
+        }
+        crate::dump::marks::add(&pids, &mut images);
+        let marks = &mut images[0].supplement.marks;
+        marks.retain(|mark| !scratch.iter().any(|own| path(&mark.path).starts_with(own)));
+        // Another machine can tell by these that it has equal files.
+        marks.iter_mut().filter(|mark| is_installed(path(&mark.path))).for_each(marks::complete);
+        Ok(Ok(Departing { tree, images, since, objects }))
+    }
+
+    /// Writes the image, without the ranges of memory that the other machine has: `carried`, by PIDs.
+    pub fn write(&mut self, out: impl Write, carried: &BTreeMap<i32, Vec<(u64, u64)>>) -> Result<(), String> {
+        let contents = (&mut self.images[..], &self.objects[..]);
+        let written = dump::stream(&self.tree, contents, carried, (out, Compress::Auto), &|| false);
+        written.map(drop).map_err(|error| error.to_string())
+    }
+
+    /// The signals that other programs have sent since the states were read, each with the PID of its process.
+    pub fn late_signals(&self) -> Vec<(i32, i32)> {
+        let mut late = Vec::new();
+        for (tracee, image) in self.tree.tracees().zip(&self.images) {
+            let (mut known, mut seen) = (image.signals.pending.clone(), 0);
+            while let Ok(pending) = peek_siginfo(tracee.tid(0), seen, true)
+                && !pending.is_empty()
+            {
+                seen += pending.len() as u64;
+                for info in pending {
+                    // The timers that the kernel's own signals come from go on at the new home (sigaction(2), `si_code`).
+                    let is_sent = [libc::SI_USER, libc::SI_QUEUE]
+                        .map(i32::to_ne_bytes)
+                        .iter()
+                        .any(|code| info[8..12] == *code);
+                    match known.iter().position(|one| *one == info) {
+                        Some(at) => drop(known.remove(at)),
+                        None => late.extend(is_sent.then(|| (image.pid, signal_number(&info)))),
+                    }
+                }
+            }
+            late.extend(tracee.check_alive().is_err().then_some((image.pid, libc::SIGKILL)));
+        }
+        late
+    }
+
+    /// Ends the processes. `meanwhile` is done while the kernel frees their memory.
+    pub fn end(mut self, meanwhile: impl FnOnce()) {
+        self.tree.pids().into_iter().for_each(|pid| _ = linux::wait::kill(pid, libc::SIGKILL));
+        meanwhile();
+        let connections = self.tree.take_connections();
+        crate::restore::reap(&self.tree.into_tids());
+        connections.abort();
+    }
 }
 
-fn refusal(why: impl std::fmt::Display) -> Failure {
-    Failure::new(NOT_MIGRATABLE, "the job was not taken over", why, "it goes on at its home")
-}
-
-/// Fails unless this machine has the files of the processes as their own has them.
-pub(super) fn check_files(images: &[ProcessImage]) -> Result<(), Failure> {
-    let (first, path) = (&images[0].supplement, |bytes| Path::new(OsStr::from_bytes(bytes)));
+/// Fails unless this machine has the files of the processes as their own has them. The images then name this machine's files.
+/// `scratch`: those that have come along.
+pub fn fit_files(images: &mut [ProcessImage], scratch: &[PathBuf]) -> Result<(), String> {
+    let first = &images[0].supplement;
     // An open has NFS ask its server for what it has cached (nfs(5), "Close-to-open cache consistency").
     first.places.iter().for_each(|place| drop(File::open(path(&place.path))));
     for mark in &first.marks {
@@ -83,38 +188,19 @@ pub(super) fn check_files(images: &[ProcessImage]) -> Result<(), Failure> {
         match marks::compare(mark) {
             Change::None => {}
             Change::Grown(_) if opens.any(|file| file.flags as i32 & libc::O_APPEND != 0) => {}
-            Change::Gone => return Err(refusal(format!("{} is not there", path(&mark.path).display()))),
-            _ => return Err(refusal(format!("{} has other contents there", path(&mark.path).display()))),
+            Change::Gone => return Err(format!("{} is not there", path(&mark.path).display())),
+            _ => return Err(format!("{} has other contents there", path(&mark.path).display())),
+        }
+    }
+    programs::find(None, images);
+    for vma in images.iter_mut().flat_map(|image| &mut image.mm.vmas) {
+        if let Backing::File(file) = &mut vma.backing
+            && !file.deleted
+            && scratch.iter().any(|own| path(&file.path).starts_with(own))
+            && let Ok(found) = fs::metadata(path(&file.path))
+        {
+            (file.dev, file.ino) = (found.dev(), found.ino());
         }
     }
     Ok(())
-}
-
-/// Takes the offer, when the processes have been rebuilt.
-pub(super) fn take(folder: &Path) -> Result<(), Failure> {
-    (hears_go() && claim(folder, TAKEN)).then_some(()).ok_or_else(|| refusal("its home has kept it"))
-}
-
-/// Reports that the processes run. Their image is behind their files from now on.
-pub(super) fn finish(folder: &Path) {
-    line(RUNS);
-    place::remove(folder);
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn one_side_gets_the_offer() {
-        for _ in 0..200 {
-            let folder = tempfile::tempdir().expect("a folder");
-            File::create_new(folder.path().join(OFFER)).expect("made");
-            let (taken, kept) = std::thread::scope(|scope| {
-                let taken = scope.spawn(|| claim(folder.path(), TAKEN));
-                (claim(folder.path(), KEPT), taken.join().expect("ends"))
-            });
-            assert_ne!(taken, kept);
-        }
-    }
 }

@@ -54,6 +54,12 @@ enum Verb {
     Verify(verify::VerifyArguments),
     /// List, check or remove the checkpoints of jobs (mosrun -A)
     Checkpoints(checkpoints::CheckpointsArguments),
+    /// Give a job to another home (started by migd)
+    #[command(hide = true)]
+    HandOver {
+        /// Its first process
+        pid: i32,
+    },
     /// Keep the connections of a process that was saved (started by dump --tcp-keep)
     #[command(name = holder::VERB, hide = true)]
     Hold {
@@ -63,13 +69,14 @@ enum Verb {
 }
 
 /// Runs the command line. Returns the exit status.
-pub fn main() -> ExitCode {
+pub fn main(carrier: &handover::Carrier) -> ExitCode {
     let arguments = Arguments::parse();
     // A dump has a copy of each socket.
     linux::rlimit::raise_files();
     let result = match arguments.verb {
         Verb::Dump(arguments) => dump::run(&arguments),
-        Verb::Restore(arguments) => restore::run(&arguments),
+        Verb::Restore(arguments) => restore::run(&arguments, carrier),
+        Verb::HandOver { pid } => handover::hand_over(pid, carrier),
         Verb::Run(arguments) => run::run(&arguments),
         Verb::Recover(arguments) => recover::run(&arguments).map(|()| ExitCode::SUCCESS),
         Verb::Inspect(arguments) => inspect::run(&arguments).map(|()| ExitCode::SUCCESS),

@@ -1,11 +1,10 @@
 //! `migckpt restore`: brings a process back, and waits for it as if it had been started here.
 
 use super::child::wait_for;
+use super::handover::{self, Carrier};
 use super::interrupt::Held;
 use super::own_pids::{self, Outside};
-use super::{
-    FAILED, Failure, Location, NOT_MIGRATABLE, REFUSED, files, handover, json, line, place, programs,
-};
+use super::{FAILED, Failure, Location, NOT_MIGRATABLE, REFUSED, files, json, line, place, programs};
 use crate::dump::tree;
 use crate::image::ProcessImage;
 use crate::image::stream::{StreamError, StreamReader};
@@ -68,12 +67,15 @@ pub struct RestoreArguments {
     /// With --detach: print what was done as JSON
     #[arg(long, requires = "detach")]
     json: bool,
-    /// Take it over from the dump that offers it, for migd
+    /// Take a job over from another home, for migd
     #[arg(long, hide = true, conflicts_with_all = ["detach", "dry_run"])]
     take_over: bool,
 }
 
-pub fn run(arguments: &RestoreArguments) -> Result<ExitCode, Failure> {
+pub fn run(arguments: &RestoreArguments, carrier: &Carrier) -> Result<ExitCode, Failure> {
+    if arguments.take_over {
+        return handover::take_over(carrier);
+    }
     let newest = place::newest(Location::of(&arguments.image));
     // The restore says why an image cannot be used.
     let fits = |image: &ProcessImage| arguments.other_cpu || crate::restore::cpu_refusal(image).is_none();
@@ -141,10 +143,7 @@ fn prepare(
             writer = std::mem::take(&mut review).forgo(checkpoint).ok().flatten();
         }
     }
-    if arguments.take_over {
-        // Its home has seen that it has no temporary files.
-        handover::check_files(images)?;
-    } else if !arguments.changed_files {
+    if !arguments.changed_files {
         files::check_temporaries(image, images, &review, arguments.dry_run)?;
     }
     Ok((Preconditions { review, input }, writer))
@@ -224,9 +223,6 @@ fn restore(
         line(&format!("process {} can be restored", image.pid));
         return Ok(ExitCode::SUCCESS);
     }
-    if arguments.take_over {
-        handover::take(&arguments.image)?;
-    }
     let clocks = restored.clocks();
     // The mark comes before the process runs: a user who sees it run may take the image away.
     place::mark_restored(&location);
@@ -239,9 +235,6 @@ fn restore(
         }
         failure(image, &error)
     })?;
-    if arguments.take_over {
-        handover::finish(&arguments.image);
-    }
     if let Some(outside) = &mut outside {
         outside.tell_running();
     }

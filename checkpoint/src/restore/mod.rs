@@ -30,7 +30,7 @@ pub(crate) use family::core_flag::prepare as prepare_core_flag;
 pub(crate) use family::create_children::finish_off;
 pub(crate) use family::locks;
 pub(crate) use family::reap;
-pub use family::reports;
+pub use family::{ahead, reports};
 pub use memory::layout::{open_program, set_program};
 pub use memory::pkeys::are_here as has_protection_keys;
 pub use memory::vdso::HomeVdso;

@@ -17,6 +17,8 @@ pub struct NewHome {
     pub job: String,
     /// The node that is its home now.
     pub home: String,
+    /// For how long it has stood still, ms. Absent: a fault has kept that from being measured.
+    pub freeze_ms: Option<f64>,
 }
 
 /// A job that runs or has ended.

@@ -246,6 +246,12 @@ pub struct Checkpointing {
     pub folder: String,
     /// The job starts again from the last one when its node is lost.
     pub restarts: bool,
+    /// No process beside the job uploads them or holds a lease for it, so they do not tie it to its home.
+    #[serde(default)]
+    pub is_portable: bool,
+    /// The folder of their own, if they have got one at an earlier home.
+    #[serde(default)]
+    pub series: Option<std::path::PathBuf>,
 }
 
 /// The facts that another node needs to go on with the job.

@@ -125,13 +125,18 @@ fn provider() -> Arc<CryptoProvider> {
 
 /// Makes a new cluster: writes its key to `path`, which must not exist.
 pub fn create(path: &Path) -> Result<(), KeyError> {
+    write_new(path, &generate()?)
+}
+
+/// The text of a new key.
+pub fn generate() -> Result<String, KeyError> {
     let key = KeyPair::generate()?;
     let mut params = CertificateParams::new(Vec::new())?;
     params.distinguished_name.push(DnType::CommonName, "migd cluster");
     params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
     params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::DigitalSignature];
     let certificate = params.self_signed(&key)?;
-    write_new(path, &format!("{}{}", certificate.pem(), key.serialize_pem()))
+    Ok(format!("{}{}", certificate.pem(), key.serialize_pem()))
 }
 
 /// Joins a cluster: checks the key file copied from a member, and installs it at `path`.
@@ -193,6 +198,11 @@ impl ClusterKey {
         if mode & 0o077 != 0 {
             return Err(KeyError::Open { path: path.to_path_buf(), mode });
         }
+        ClusterKey::of_text(path, text)
+    }
+
+    /// Like [`ClusterKey::load`], for a text from [`generate`]. `path` names it in errors.
+    pub fn of_text(path: &Path, text: String) -> Result<ClusterKey, KeyError> {
         let (root, authority) = parse(path, &text)?;
         let issuer = Issuer::from_ca_cert_der(&root, authority)?;
         let key = KeyPair::generate()?;

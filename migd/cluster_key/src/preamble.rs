@@ -7,7 +7,8 @@
 /// ```text
 /// 0..6   b"migd/1"
 /// 6      kind: 0 peer (daemon to daemon), 1 session (shepherd to shepherd), 2 page stream (of a session),
-///        3 a session that does not come, 4 join (a new node), 5 the batch queue
+///        3 a session that does not come, 4 join (a new node), 5 the batch queue,
+///        6 a job that changes its home
 /// 7      0
 /// 8..24  the session's token (16 random bytes); from a peer, the time on its clock
 ///        (Unix time, ms, little-endian) and zeros
@@ -35,6 +36,8 @@ pub enum PreambleKind {
     Join = 4,
     /// A connection of the batch queue.
     Queue = 5,
+    /// A connection of a job that gets this node as its home.
+    Adoption = 6,
 }
 
 /// Length of a [`Preamble`], bytes.
@@ -62,6 +65,7 @@ impl Preamble {
             3 => PreambleKind::Withdrawn,
             4 => PreambleKind::Join,
             5 => PreambleKind::Queue,
+            6 => PreambleKind::Adoption,
             _ => return None,
         };
         let mut token = [0; 16];

@@ -9,7 +9,7 @@ use crate::launcher_link::LauncherLink;
 use crate::link::{self, Caller, Owner, Stream};
 use crate::server::{Dial, Service};
 use crate::store::Location;
-use crate::{Cluster, error};
+use crate::{Cluster, Runs, error};
 use anyhow::{Context, Result, anyhow, bail};
 use api::{ApiError, ErrorKind};
 use queue_api::Opening;
@@ -79,6 +79,11 @@ impl Gateway {
             }
             sleep(Duration::from_secs(1)).await;
         }
+    }
+
+    /// The runs of this node's launcher.
+    pub fn runs(&self) -> Runs {
+        self.launcher.runs()
     }
 
     /// Whether the queue has been used in this cluster, as far as this node knows.

@@ -1,7 +1,7 @@
 //! A daemon's side of its launcher: starts it, tells it of the node each second, and moves its processes.
 
-use crate::Cluster;
 use crate::link::{self, Caller, FromDaemon, Stream, ToDaemon};
+use crate::{Cluster, Runs};
 use anyhow::{Context, Result, ensure};
 use setup::config::Config;
 use std::path::PathBuf;
@@ -14,10 +14,12 @@ use tokio::time::{Instant, sleep};
 
 /// How long a new launcher may take to listen.
 const START_LIMIT: Duration = Duration::from_secs(3);
+/// How often the launcher is named to the watcher again, which may have been killed.
+const FOLLOW_EVERY: Duration = Duration::from_secs(10);
 
 pub struct LauncherLink {
     cluster: Arc<dyn Cluster>,
-    /// A launcher outlives an upgrade while it has runs. So a change of its messages needs another name here.
+    /// A launcher outlives an upgrade while it has runs. So a change of its messages, but for new kinds, needs another name here.
     socket: PathBuf,
     arguments: Vec<String>,
     /// The task that serves the launcher.
@@ -35,6 +37,10 @@ impl LauncherLink {
             format!("--kill-wait-ms={}", config.queue.kill_wait.as_millis()),
         ];
         LauncherLink { cluster, socket, arguments, pulses: Mutex::default() }
+    }
+
+    pub fn runs(&self) -> Runs {
+        Runs { socket: self.socket.clone(), cluster: Arc::clone(&self.cluster) }
     }
 
     /// Takes up the launcher of an earlier daemon, if there is one.
@@ -79,6 +85,15 @@ impl LauncherLink {
 
 async fn serve(cluster: Arc<dyn Cluster>, mut stream: UnixStream) {
     let (to_launcher, outgoing) = mpsc::unbounded_channel();
+    let pid = stream.peer_cred().ok().and_then(|launcher| launcher.pid()).unwrap_or(0);
+    // A launcher takes no run before its first pulse.
+    cluster.follow_launcher(pid).await;
+    let follows = async {
+        loop {
+            sleep(FOLLOW_EVERY).await;
+            cluster.follow_launcher(pid).await;
+        }
+    };
     let pulses = async {
         // The daemon measures the node a moment after its start.
         while let pulse = cluster.pulse()
@@ -96,7 +111,7 @@ async fn serve(cluster: Arc<dyn Cluster>, mut stream: UnixStream) {
         }
     };
     if link::write(&mut stream, &Caller::Daemon).await.is_ok() {
-        tokio::select! { () = pulses => {}, _ = link::exchange(stream, outgoing, arrived) => {} }
+        tokio::select! { () = pulses => {}, () = follows => {}, _ = link::exchange(stream, outgoing, arrived) => {} }
     }
     cluster.set_reserved(0, 0);
 }

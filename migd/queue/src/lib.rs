@@ -5,10 +5,12 @@
 //! | [`Gateway`] | in each daemon | connects users and nodes with the server and the launchers |
 //! | `server`, `store` | in one daemon | has all jobs, in memory and in the database, and orders their starts |
 //! | [`launcher`] | as a process on each node | is the parent of the jobs there |
+//! | [`Runs`] | in each daemon | asks its launcher when jobs get other homes |
 //! | `link` | | what these tell each other |
 
 #![forbid(unsafe_code)]
 
+mod evacuation;
 mod gateway;
 pub mod launcher;
 mod launcher_link;
@@ -16,8 +18,10 @@ mod link;
 mod server;
 mod store;
 
+pub use evacuation::{Hold, Runs};
 pub use gateway::Gateway;
-pub use launcher::make_cpu_group;
+pub use launcher::{make_cpu_group, scratch_prefix};
+pub use link::{Arrival, Departure, Listed};
 pub use link::{CpuQuota, Followed, Offer, Owner, Pulse, Stream, read as read_frame, write as write_frame};
 
 use api::{ApiError, ErrorKind};
@@ -45,6 +49,8 @@ pub trait Cluster: Send + Sync {
     fn dial(&self, address: SocketAddr) -> Later<'_, io::Result<Stream>>;
     /// Starts `migd queue launcher` with these arguments, and with those that name its control groups.
     fn start_launcher(&self, arguments: &[String]) -> io::Result<()>;
+    /// Has noted what the jobs of the launcher with this PID leave on the node. This may be asked again.
+    fn follow_launcher(&self, pid: i32) -> Later<'_, ()>;
     /// The state of this node.
     fn pulse(&self) -> Pulse;
     /// Notes the CPUs and the bytes of this node that the queue has reserved.

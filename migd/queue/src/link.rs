@@ -7,6 +7,7 @@ use queue_api::{Exit, Launch, Placement, Spec, StepEntry, frame};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
+use std::ffi::OsString;
 use std::io;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::sync::mpsc;
@@ -49,6 +50,51 @@ pub enum Caller {
     Server { epoch: u64 },
     /// A user's step follows.
     Step(Owner),
+    /// The daemon of a node that is evacuated, with its state. The answer is a list of [`Listed`].
+    List(Box<Pulse>),
+    /// That daemon wants another home for this run, on none of these nodes. The answer is a `Result<Departure, String>`. The run is
+    /// held until the daemon hangs up, and the daemon sends `true` before that if the run surely stays.
+    Leave(Serial, Vec<String>),
+    /// The daemon of a run's next home. The answer is a `Result<(), String>`, and then `migckpt` has the connection.
+    Arrive(Arrival),
+}
+
+/// A run that the server has not written off.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct Listed {
+    /// Its serial on this node.
+    pub serial: Serial,
+    /// Its task, as users write it.
+    pub task: String,
+    /// Its processes here are gone.
+    pub has_ended: bool,
+}
+
+/// A run that is about to get another home.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct Departure {
+    /// That home.
+    pub node: String,
+    /// Its first process.
+    pub pid: i32,
+    /// Its user.
+    pub owner: Owner,
+    /// The folder in which it has started.
+    pub folder: OsString,
+    /// See [`Arrival`].
+    pub arrival: Arrival,
+}
+
+/// What the launcher of a run's next home needs from the old one.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct Arrival {
+    /// The serial under which it is expected.
+    pub(crate) serial: Serial,
+    /// Its `$TMPDIR`.
+    pub(crate) scratch: OsString,
+    pub(crate) ran_ms: u64,
+    /// It has got the signal that comes before its time limit.
+    pub(crate) is_warned: bool,
 }
 
 /// What a node offers.
@@ -153,6 +199,10 @@ pub enum Order {
     Discard(u64),
     /// The CPUs and bytes of this node that the queue has reserved. This comes each second.
     Reserved(u32, u64),
+    /// A run is to come from another home. It is [`Held::is_moving`] until it has, and ends as [`Cause::Unfit`] if it does not.
+    Expect(Box<Part>),
+    /// The answer to [`Report::Echo`].
+    Echo,
 }
 
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -175,6 +225,10 @@ pub enum RunOrder {
     Limit(Option<u64>),
     /// The answer to [`RunReport::Outgrown`]: its new memory. `None`: it gets no more.
     Memory(Option<u64>),
+    /// The answer to [`RunReport::Leaves`]: its next home and its serial there, or why it stays.
+    Rehome(Result<(String, Serial), String>),
+    /// An expected run does not come, unless it has begun to.
+    CallOff,
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -184,6 +238,8 @@ pub enum Report {
     /// This comes each second, with the memory that runs use.
     Alive(Offer, Vec<(Serial, u64)>),
     Run(Serial, RunReport),
+    /// Asks the server to answer behind all that it has ordered so far.
+    Echo,
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -197,6 +253,12 @@ pub enum RunReport {
     NotSaved(String),
     /// News of its steps.
     Steps(Vec<StepEntry>),
+    /// It needs another home, which is none of these nodes. This is repeated until there is an answer.
+    Leaves(Vec<String>),
+    /// It has not gone to the home where it was expected under this serial.
+    Stayed(Serial),
+    /// It was expected, and runs here now.
+    Arrived,
 }
 
 /// A run that a launcher has.

@@ -2,7 +2,6 @@
 //!
 //! A checkpoint holds a whole subtree, and only one shepherd can follow a process' memory. So such a job moves as a whole.
 
-pub mod shutdown;
 pub mod takeover;
 pub mod watcher;
 

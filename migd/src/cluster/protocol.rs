@@ -17,6 +17,7 @@ use api::jobs::JobInfo;
 use api::{JobSpec, NodeInfo};
 use checkpoint::image::codec;
 use machine::core_files::CorePattern;
+use migration::transfer::handover::Terms;
 use serde::{Deserialize, Serialize};
 use std::io;
 use std::path::PathBuf;
@@ -81,8 +82,14 @@ pub enum Question {
     },
     /// Lets guests come to the node again.
     Undrain,
-    /// Asks the node to become the home of a job. Answered when the job runs there.
+    /// Asks the node to become the home of a job. Answered when it waits for the connections.
     Adopt(Box<Adoption>),
+    /// Asks whether that job runs there. Answered when that is decided.
+    Adopted {
+        token: [u8; 15],
+        /// The CPU time that a detached job has used before, ms.
+        cpu_ms: Option<u64>,
+    },
     /// A request for a user ([`super::relay`]).  
     Relay {
         /// The user and the request.
@@ -124,17 +131,35 @@ pub struct Coming {
 /// A job that is to get another home.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct Adoption {
-    pub spec: JobSpec,
+    pub adoptee: Adoptee,
     pub owner: Owner,
-    /// Its account so far.
-    pub account: JobInfo,
-    /// Its memory.
-    pub bytes: u64,
     pub needs: Needs,
     /// The setting `shared` of its home.
     pub shared: Vec<PathBuf>,
-    /// The folder of its image. `None`: the node is only asked whether it would take the job.
-    pub image: Option<PathBuf>,
+    /// The token of its connections, and what both ends are told. `None`: the node is only asked whether it would take the job.
+    pub way: Option<([u8; 15], Terms)>,
+}
+
+/// The kinds of such jobs.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub enum Adoptee {
+    Detached {
+        spec: Box<JobSpec>,
+        /// Its account so far.
+        account: Box<JobInfo>,
+        /// Its memory.
+        bytes: u64,
+        /// The secret of its journal at the new home, if it has checkpoints.
+        secret: [u8; 32],
+    },
+    Queued(queue::Arrival),
+}
+
+impl Adoptee {
+    /// The number of a detached job.
+    pub fn number(&self) -> Option<u64> {
+        if let Adoptee::Detached { account, .. } = self { Some(account.id) } else { None }
+    }
 }
 
 /// The needs of a process and its descendants.

@@ -50,8 +50,9 @@ impl Jobs {
     pub fn plan_of(&self, pid: i32) -> Option<Plan> {
         let wish = self.wish_of(pid).filter(|_| self.checkpointed_with(pid) == Some(pid))?;
         let owner = self.job_of(pid)?.owner.clone()?;
-        let destination =
-            Destination { keep: Some(wish.keep), ..self.destination_in(pid, &wish.folder, owner)? };
+        let usual = self.destination_in(pid, &wish.folder, owner)?;
+        let folder = wish.series.clone().unwrap_or(usual.folder);
+        let destination = Destination { keep: Some(wish.keep), folder, ..usual };
         let start_time = self.processes.get(&pid)?.kept.start_time;
         Some(Plan { start_time, every_ms: wish.every_ms, restarts: wish.restarts, destination })
     }

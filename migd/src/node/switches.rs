@@ -78,6 +78,12 @@ pub async fn order(
     keep(daemon, move |orders| change(&mut orders.switches)).await
 }
 
+/// Ends the drain of a shutdown that was called off. One that the administrator has ordered stays.
+pub fn undo_unsaved_drain(daemon: &Daemon) {
+    let is_ordered = daemon.orders.lock().switches.draining;
+    daemon.lock().own.switch(|switches| switches.draining = is_ordered);
+}
+
 /// Carries out `mosctl setspeed`.
 pub async fn claim_speed(daemon: &Arc<Daemon>, speed: u32) -> Result<(), ApiError> {
     let instead_of = daemon.config.speed;

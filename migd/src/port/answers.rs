@@ -25,6 +25,7 @@ pub async fn answer(daemon: &Arc<Daemon>, from: &str, question: Question) -> Ans
             drained(eviction::drain(daemon, deadline_ms.map(Duration::from_millis)).await)
         }
         Question::Adopt(adoption) => arriving::answer(daemon, from, *adoption).await,
+        Question::Adopted { token, cpu_ms } => arriving::outcome(daemon, token, cpu_ms).await,
         Question::Undrain => drained(eviction::undrain(daemon).await),
     }
 }

@@ -1,10 +1,11 @@
-//! The daemon's one TCP port. A preamble says which of four services is meant:
+//! The daemon's one TCP port. A preamble says which of five services is meant:
 //!
 //! * another daemon: TLS with certificates on both sides, then [`crate::cluster::protocol`];
 //! * a session between shepherds: only with a token that was announced over such a connection; the raw
 //!   connection goes to a new host shepherd, which does TLS with certificates on both sides. Further ones with
 //!   that token go to the same shepherd;
 //! * the batch queue's part of another daemon: TLS as for a daemon, then [`queue::Gateway::serve_peer`];
+//! * a job that gets this home: only with an announced token; the raw connections go to its `migckpt`, which does TLS;
 //! * a new node: it gets the cluster key for a join token ([`joining`]).
 //!
 //! Any other connection is closed without an answer. A stranger gets nothing but the cluster's public
@@ -117,6 +118,7 @@ async fn prove(
             tokio::spawn(async move { gateway?.serve_peer(Box::new(stream)).await.ok() });
         }
         PreambleKind::Session => host_shepherds::session_arrived(daemon, preamble.token, stream)?,
+        PreambleKind::Adoption => daemon.lock().adoptions.connect(preamble.token, stream.into_std()?)?,
         PreambleKind::Withdrawn => _ = daemon.lock().guests.take_announced(&preamble.token),
         PreambleKind::Join => joining::serve(daemon, welcome, stream).await?,
         PreambleKind::PageStream => {

@@ -1,66 +1,79 @@
-//! A `migckpt` that hands a job over or takes it, with the rights of the job's owner ([`checkpoint::cli::handover`]).
+//! A `migckpt` that hands a job over or takes it, with the rights of the job's owner ([`migration::transfer::handover`]).
 
-use checkpoint::cli::handover::GO;
-use nix::sys::memfd::{MFdFlags, memfd_create};
-use std::ffi::OsString;
-use std::fs::File;
+use migration::transfer::handover::Terms;
 use std::io;
-use std::os::unix::fs::FileExt;
-use std::process::Stdio;
-use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader, Lines};
-use tokio::process::{Child, ChildStdout, Command};
+use std::net::TcpStream;
+use std::os::fd::{AsFd, OwnedFd};
+use std::process::{ExitStatus, Stdio};
+use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
+use tokio::net::UnixStream;
+use tokio::process::{Child, Command};
 use wire::control::Owner;
+use wire::local;
 
-/// The most bytes of its reasons that are read.
-const MOST_TOLD: usize = 4096;
+/// The most bytes of its lines that are read.
+const MOST_TOLD: u64 = 16 << 10;
 
-/// The command. It goes on when this is dropped.
+/// The connection to the command, which is its standard input and error. Dropping this calls the change off.
 pub struct Migckpt {
-    pub pid: i32,
-    child: Child,
-    lines: Lines<BufReader<ChildStdout>>,
-    /// Its standard error. That is no pipe, as a restore outlives the daemon.
-    told: File,
+    lines: BufReader<tokio::io::Take<UnixStream>>,
+    line: Vec<u8>,
+    reasons: Vec<String>,
+}
+
+/// Starts the command.
+pub fn start(owner: &Owner, words: &[&str]) -> Result<(Child, UnixStream), String> {
+    let start = || {
+        let (ours, theirs) = UnixStream::pair()?;
+        let theirs = OwnedFd::from(theirs.into_std()?);
+        let mut command = Command::new(api::beside("migckpt"));
+        command.args(words).env_clear().current_dir("/");
+        command.stdin(theirs.try_clone()?).stdout(Stdio::null()).stderr(theirs);
+        linux::fork::in_own_session(command.as_std_mut());
+        linux::fork::as_user(command.as_std_mut(), owner.uid, owner.gid, &owner.groups);
+        Ok((command.spawn()?, ours))
+    };
+    start().map_err(|error: io::Error| format!("migckpt does not start: {error}"))
 }
 
 impl Migckpt {
-    pub fn start(owner: &Owner, words: impl IntoIterator<Item = OsString>) -> io::Result<Migckpt> {
-        let told = File::from(memfd_create("migckpt", MFdFlags::MFD_CLOEXEC)?);
-        let mut command = Command::new(api::beside("migckpt"));
-        command.args(words).env_clear().current_dir("/");
-        command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(told.try_clone()?);
-        linux::fork::in_own_session(command.as_std_mut());
-        linux::fork::as_user(command.as_std_mut(), owner.uid, owner.gid, &owner.groups);
-        let mut child = command.spawn()?;
-        let (pid, out) = child.id().zip(child.stdout.take()).ok_or(io::ErrorKind::BrokenPipe)?;
-        Ok(Migckpt { pid: pid as i32, child, lines: BufReader::new(out).lines(), told })
+    /// Gives a command that has started what it needs.
+    pub fn brief(socket: UnixStream, connections: Vec<TcpStream>, terms: &Terms) -> Result<Migckpt, String> {
+        let brief = || {
+            let socket = socket.into_std()?;
+            let files = Vec::from_iter(connections.iter().map(AsFd::as_fd));
+            // The socket has room for both. A command that has ended tells why.
+            let _ = local::send_files(&socket, &files).and_then(|()| local::send(&socket, terms));
+            UnixStream::from_std(socket)
+        };
+        let socket = brief().map_err(|error| format!("migckpt cannot be reached: {error}"))?;
+        Ok(Migckpt { lines: BufReader::new(socket.take(MOST_TOLD)), line: Vec::new(), reasons: Vec::new() })
     }
 
-    /// Waits for its next line. An error has the reasons for which it has ended instead.
-    pub async fn expect(&mut self, word: &str) -> Result<(), String> {
-        match self.lines.next_line().await {
-            Ok(Some(line)) if line == word => Ok(()),
-            _ => self.end().await.and(Err("migckpt has ended too early".into())),
+    /// Waits for the line that begins with a word, and returns its rest. `None`: the command has ended. This can be called again.
+    pub async fn expect(&mut self, word: &str) -> Option<String> {
+        while self.lines.read_until(b'\n', &mut self.line).await.is_ok_and(|read| read > 0) {
+            let line = String::from_utf8_lossy_owned(std::mem::take(&mut self.line));
+            if let Some(rest) = line.strip_prefix(word) {
+                return Some(rest.trim().into());
+            }
+            self.reasons.extend(line.trim_end().strip_prefix("  why:  ").map(String::from));
         }
+        None
     }
 
-    pub async fn go(&mut self) {
-        if let Some(input) = &mut self.child.stdin {
-            // Its end tells why it has not listened.
-            let _ = input.write_all(format!("{GO}\n").as_bytes()).await;
-        }
+    /// Lets the command go on, or calls the change off. Its end tells if it has not listened.
+    pub async fn answer(&mut self, goes_on: bool) {
+        let socket = self.lines.get_mut().get_mut();
+        let _ = if goes_on { socket.write_all(b"\n").await } else { socket.shutdown().await };
     }
 
-    /// Closes its input, and waits for its end. An error has its reasons.
-    pub async fn end(&mut self) -> Result<(), String> {
-        let status = self.child.wait().await.map_err(|error| error.to_string())?;
-        if status.success() {
-            return Ok(());
+    /// The reasons for which it has ended.
+    pub fn why(&self, status: Option<ExitStatus>) -> String {
+        match (&self.reasons[..], status) {
+            ([], Some(status)) => format!("migckpt has ended with {status}"),
+            ([], None) => "migckpt has ended too early".into(),
+            (reasons, _) => reasons.join("; "),
         }
-        let mut bytes = vec![0; MOST_TOLD];
-        let length = self.told.read_at(&mut bytes, 0).unwrap_or(0);
-        let text = String::from_utf8_lossy(&bytes[..length]);
-        let reasons = Vec::from_iter(text.lines().filter_map(|line| line.strip_prefix("  why:  ")));
-        Err(if reasons.is_empty() { format!("migckpt has ended with {status}") } else { reasons.join("; ") })
     }
 }

@@ -1,24 +1,28 @@
-//! Gives detached jobs other homes: `mosctl rehome` and `mosctl evacuate` (docs/internals/homes.md).
+//! Gives detached jobs and those of the queue other homes: `mosctl rehome` and `mosctl evacuate` (docs/internals/homes.md).
 //!
 //! ```mermaid
 //! sequenceDiagram
-//!     participant D as migckpt dump
 //!     participant O as old home
-//!     participant N as new home
+//!     participant S as migckpt hand-over
 //!     participant R as migckpt restore
-//!     O->>N: Adopt(no image yet)
-//!     D-->>O: ready (frozen and saved)
-//!     O->>N: Adopt(image)
-//!     R-->>N: ready (rebuilt)
-//!     N->>R: go
-//!     R-->>N: runs (it has taken the offer)
-//!     N-->>O: Ok
-//!     O->>D: go (end the originals)
+//!     participant N as new home
+//!     O->>N: Adopt(token, terms), and the connections
+//!     O->>S: connections, terms
+//!     N->>R: connections, terms
+//!     S->>R: rounds of memory
+//!     S-->>O: frozen
+//!     S->>R: last round, scratch, image
+//!     O->>S: it has no ties
+//!     S->>R: offered
+//!     R-->>S: runs (it has taken the offer)
+//!     O->>N: Adopted(token)
 //! ```
 
 pub mod arriving;
-mod leaving;
+mod detached;
 mod migckpt;
+mod queued;
+mod sending;
 
 use crate::balancer::eviction;
 use crate::cluster::load_gossip;
@@ -56,7 +60,7 @@ pub async fn rehome(
             Destination::Node(name) => vec![name.clone()],
             Destination::Best | Destination::Balance => candidates(&daemon.lock(), &moved),
         };
-        moved.push(leaving::leave(daemon, number, nodes).await?);
+        moved.push(detached::leave(daemon, number, nodes).await?);
     }
     Ok(Response::Rehomed { moved, staying: Vec::new() })
 }
@@ -64,35 +68,65 @@ pub async fn rehome(
 /// Carries out `mosctl evacuate` for this node.
 pub async fn evacuate(daemon: &Arc<Daemon>) -> Result<Response, ApiError> {
     let guests = eviction::drain(daemon, None).await.err();
-    load_gossip::refresh(daemon).await;
-    let (mut moved, mut refused) = (Vec::new(), BTreeMap::new());
-    // Users may start further jobs meanwhile.
-    let mut tried = BTreeSet::new();
-    while let Some(number) = living_jobs(daemon).into_keys().find(|number| tried.insert(*number)) {
-        let nodes = candidates(&daemon.lock(), &moved);
-        match leaving::leave(daemon, number, nodes).await {
-            Ok(job) => moved.push(job),
-            // The job has left, and may need its image: that must not be taken for success.
-            Err(error) if error.kind == ErrorKind::NodeDown => return Err(error),
-            Err(error) => drop(refused.insert(number, error.why)),
-        }
-    }
-    let reason = |number| refused.get(&number).map_or("it has just begun", String::as_str).to_string();
-    let jobs =
-        living_jobs(daemon).into_iter().map(|(number, label)| (format!("job {label}"), reason(number)));
-    let queued =
-        (daemon.lock().own.queue_share().0 > 0).then(|| ("queue".into(), "jobs of it run here".into()));
-    let staying = jobs.chain(queued).chain(guests.map(|error| ("guests".into(), error.to_string())));
+    // A client that hangs up changes nothing.
+    let given = tokio::spawn(give_all_away(Arc::clone(daemon))).await;
+    let (moved, staying) = given.map_err(|broken| {
+        error(ErrorKind::Failed, "the node was not evacuated", broken.to_string(), "see the log of migd")
+    })?;
+    let staying = staying.into_iter().chain(guests.map(|error| ("guests".into(), error.to_string())));
     Ok(Response::Rehomed { moved, staying: staying.map(|(kind, what)| Blocker { kind, what }).collect() })
 }
 
-/// The labels of this home's jobs that have a process, by their numbers.
+/// Evacuates a machine that shuts down. It is drained only as long as this daemon lives.
+pub async fn before_shutdown(daemon: &Arc<Daemon>) {
+    if !daemon.config.shared.is_empty() {
+        daemon.lock().own.switch(|switches| switches.draining = true);
+        daemon.load_now.notify_one();
+        for (job, why) in give_all_away(Arc::clone(daemon)).await.1 {
+            tracing::warn!(job, why, "it ends with this machine");
+        }
+    }
+}
+
+/// Gives the jobs of this drained node other homes. Returns those that have got one, and the others with the reasons.
+async fn give_all_away(daemon: Arc<Daemon>) -> (Vec<NewHome>, Vec<(String, String)>) {
+    static ONE_AT_A_TIME: tokio::sync::Mutex<()> = tokio::sync::Mutex::const_new(());
+    let (_turn, daemon) = (ONE_AT_A_TIME.lock().await, &daemon);
+    load_gossip::refresh(daemon).await;
+    let (mut moved, mut lost, mut refused) = (Vec::new(), Vec::new(), BTreeMap::new());
+    // Users may start further jobs meanwhile.
+    let mut tried = BTreeSet::new();
+    while let Some((number, label)) =
+        living_jobs(daemon).into_iter().find(|(number, _)| tried.insert(*number))
+    {
+        let nodes = candidates(&daemon.lock(), &moved);
+        match detached::leave(daemon, number, nodes).await {
+            Ok(job) => moved.push(job),
+            Err(error) if error.kind == ErrorKind::NodeDown => {
+                lost.push((format!("job {label}"), format!("it has left, and may not run: {}", error.why)))
+            }
+            Err(error) => drop(refused.insert(number, error.why)),
+        }
+    }
+    let (queued, staying) = queued::evacuate(daemon).await;
+    moved.extend(queued);
+    let reason = |number| refused.get(&number).map_or("it has just begun", String::as_str).to_string();
+    let jobs =
+        living_jobs(daemon).into_iter().map(|(number, label)| (format!("job {label}"), reason(number)));
+    (moved, jobs.chain(lost).chain(staying).collect())
+}
+
+/// The labels of this home's jobs that have a process, by their numbers. Those of the queue are the launcher's.
 fn living_jobs(daemon: &Daemon) -> BTreeMap<u64, String> {
     let state = daemon.lock();
     let newborns = daemon.lineage.newborns(&state.jobs);
     let known = state.jobs.all().map(|one| (one.kept.pid, one.kept.pid));
     let living = known.chain(newborns).filter(|(pid, _)| tree::lives(*pid));
-    living.filter_map(|(_, known)| state.jobs.job_of(known)).map(|job| (job.number, job.label())).collect()
+    living
+        .filter_map(|(_, known)| state.jobs.job_of(known))
+        .filter(|job| job.quota.is_none())
+        .map(|job| (job.number, job.label()))
+        .collect()
 }
 
 /// The other nodes that are up, the least loaded first. No load shows the jobs yet that have just `moved`.

@@ -163,7 +163,7 @@ pub fn name_own(client: &mut Client, node: &str, socket: Option<&Path>) -> Resul
 }
 
 /// Names the queue's jobs that run on a node, if the cluster has a queue that answers.
-pub fn name_queued(client: &mut Client, node: &str, socket: Option<&Path>) {
+fn name_queued(client: &mut Client, node: &str, socket: Option<&Path>) {
     let running = Filter { states: vec![State::Running], ..Filter::default() };
     let Ok(entries) =
         queue_api::client::Client::connect_if_used(socket).and_then(|mut queue| queue.list(running))

@@ -87,7 +87,7 @@ enum Verb {
         #[arg(long, value_name = "NODE")]
         home: Option<String>,
     },
-    /// Give a detached job another home. It stands still while it is saved to a shared folder and restored there
+    /// Give a detached job another home while it runs
     Rehome {
         /// job:NAME or job:NUMBER
         what: String,
@@ -268,8 +268,7 @@ fn run(args: &Args) -> Result<(), ApiError> {
         Verb::Rehome { what, node } => {
             homes::change(&mut client, &Request::Rehome { what: what.clone(), to: node.clone() }, node, json)
         }
-        Verb::Evacuate { node } => homes::change(&mut client, &Request::Evacuate.at(node), node, json)
-            .inspect_err(|_| jobs::name_queued(&mut client, node, args.common.socket.socket.as_deref())),
+        Verb::Evacuate { node } => homes::change(&mut client, &Request::Evacuate.at(node), node, json),
         Verb::Undrain { node } => done(client.call(&Request::Undrain { node: node.clone() })?, json),
         Verb::Bring => done(client.call(&Request::Bring)?, json),
         Verb::Setspeed { speed } => done(client.call(&Request::SetSpeed { speed: *speed })?, json),

@@ -207,6 +207,14 @@ impl Checkpoints {
             eprintln!("  next: start it without, by `{fd}<&-` at the end of the command");
         }
         let (keep, restarts) = (self.keep.unwrap_or(2), self.restart != Some(Restart::Never));
-        Ok(Some(Checkpointing { every_ms: every.as_millis() as u64, keep, folder, restarts }))
+        let is_portable = named == self.checkpoint_to.as_deref() && self.restart != Some(Restart::Anywhere);
+        Ok(Some(Checkpointing {
+            every_ms: every.as_millis() as u64,
+            keep,
+            folder,
+            restarts,
+            is_portable,
+            series: None,
+        }))
     }
 }

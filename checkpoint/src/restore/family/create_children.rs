@@ -159,6 +159,8 @@ impl Family<'_> {
 
     fn create(&mut self, maker: Maker, who: Child, flags: u64) -> Result<(), RestoreError> {
         match who {
+            // Its task was made ahead.
+            Child::Living(child) if self.members[child].is_some() => Ok(()),
             Child::Living(child) => {
                 let image = &self.images[child];
                 let shared = image.shares.each().into_iter().filter(|&(with, ..)| with != 0);

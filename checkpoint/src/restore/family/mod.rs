@@ -18,6 +18,7 @@
 //! Memory that parent and child had in common is common again, and is not in the image twice. None of the processes
 //! runs. Until they are released, the kernel ends them with the restorer.
 
+pub mod ahead;
 pub(super) mod core_flag;
 pub(super) mod create_children;
 pub(super) mod cross_process;
@@ -89,6 +90,8 @@ pub struct Family<'a> {
     /// gone.
     plan: ForkPlan,
     places: BTreeMap<i32, usize>,
+    /// The memory of the tasks that were made ahead, by their PIDs.
+    prefills: BTreeMap<i32, super::Prefill>,
 }
 
 impl<'a> Family<'a> {
@@ -103,7 +106,8 @@ impl<'a> Family<'a> {
         members.resize_with(images.len(), || None);
         let places = images.iter().zip(0..).map(|(image, at)| (image.pid, at)).collect();
         let plan = ForkPlan::plan(images);
-        let mut family = Family { images, options, members, ready: Vec::new(), plan, places };
+        let mut family =
+            Family { images, options, members, ready: Vec::new(), plan, places, prefills: BTreeMap::new() };
         let avoid: Vec<(u64, u64)> =
             images.iter().flat_map(|image| &image.mm.vmas).map(|vma| (vma.start, vma.end)).collect();
         if let Some(Some(root)) = family.members.first_mut() {
@@ -166,6 +170,9 @@ impl<'a> Family<'a> {
             hooks.give_files(who, self.images, &mut member.tracee)?;
         }
         let mut rebuild = match (parent, member.born) {
+            _ if let Some(prefill) = self.prefills.remove(&image.pid) => {
+                ahead::begin(&mut member.tracee, image, prefill, hooks, options)?
+            }
             (Some(parent), Some(Memory::Parents)) => {
                 Rebuild::begin_forked(&mut member.tracee, image, &parent.mm, Some(parent), hooks, options)?
             }

@@ -3,6 +3,7 @@
 //! The root starts as an empty process with its PID and its descriptors. What follows is in [`super::family`]. None of
 //! the processes runs before [`Restored::release`], and a failure before that leaves no process behind.
 
+pub mod ahead;
 mod allocation;
 pub(crate) mod changes;
 mod child_fds;
@@ -87,7 +88,16 @@ pub fn rebuild<R: Read>(
     how: Standalone,
     copies: Option<&Copies>,
 ) -> Result<Restored, RestoreError> {
-    check_family(images)?;
+    rebuild_in(images, stream, (how, copies), None)
+}
+
+fn rebuild_in<R: Read>(
+    images: &mut [ProcessImage],
+    stream: &mut StreamReader<R>,
+    (how, copies): (Standalone, Option<&Copies>),
+    placed: Option<ahead::Placed>,
+) -> Result<Restored, RestoreError> {
+    check_family(images, &made_ahead(placed.as_ref()))?;
     crate::image::streams::Streams::of_table(&images[0].files).name_in(images);
     allocation::fit(images);
     let changes = Changes::find(images, how, copies)?;
@@ -98,7 +108,11 @@ pub fn rebuild<R: Read>(
     objects.check(images)?;
     // A process that loses its parent on the way becomes a child of this one, which waits for it (prctl(2)).
     set_child_subreaper(true).map_err(|errno| RestoreError::file("PR_SET_CHILD_SUBREAPER", errno))?;
-    rebuild_all(images, stream, how, objects, changes).inspect_err(|_| reap_orphans())
+    rebuild_all(images, stream, how, objects, changes, placed).inspect_err(|_| reap_orphans())
+}
+
+fn made_ahead(placed: Option<&ahead::Placed>) -> BTreeSet<i32> {
+    placed.iter().flat_map(|(tasks, _)| tasks.made()).map(|(pid, _)| pid).collect()
 }
 
 fn rebuild_all<R: Read>(
@@ -107,6 +121,7 @@ fn rebuild_all<R: Read>(
     how: Standalone,
     objects: Objects,
     mut changes: Changes,
+    placed: Option<ahead::Placed>,
 ) -> Result<Restored, RestoreError> {
     let files = Cleanup::default();
     changes.begin_anew(images, &files)?;
@@ -119,24 +134,40 @@ fn rebuild_all<R: Read>(
     }
     put_back.extend(changes.gone.iter().filter(|path| changes.copied.contains_key(*path)).cloned());
     let objects = Some(objects);
-    let mut here = LocalFiles { shared, how, ids, objects, put_back, segments: Cleanup::default() };
+    let empty = made_ahead(placed.as_ref());
+    let mut here = LocalFiles { shared, how, ids, empty, objects, put_back, segments: Cleanup::default() };
     let cpu = OneCpu::take(images.len());
-    let (clocks, for_children) = clocks::continue_from(&images[0])?;
-    let root = shell::spawn(images[0].pid, &images[0].files, |keep| here.set_up_root(images, keep))?;
-    drop(for_children);
-    let root = Tracee::freeze(root).inspect_err(|_| {
-        let _ = wait::kill(root, libc::SIGKILL);
-    })?;
-    let pid = root.pid();
-    // The root has another parent than before, which is gone if the root outlives this program.
-    let go_on = clocks == Clocks::GoOn;
-    let affinity = !cpu.is_taken();
-    let of_others =
-        RebuildOptions { cpu: !how.other_cpu, clocks: go_on, affinity, ..RebuildOptions::standalone() };
-    let of_root = RebuildOptions { pdeathsig: !how.detach, ..of_others };
-    let mut family = Family::of(images, root, [of_root, of_others]).inspect_err(|_| {
-        let _ = wait::kill(pid, libc::SIGKILL);
-    })?;
+    let (clocks, mut family) = match placed {
+        Some((tasks, prefills)) => {
+            // Only one copy ever runs, so no memory is wiped.
+            let options =
+                RebuildOptions { affinity: !cpu.is_taken(), wipe: false, ..RebuildOptions::standalone() };
+            (Clocks::GoOn, tasks.into_family(prefills, images, [options; 2])?)
+        }
+        None => {
+            let (clocks, for_children) = clocks::continue_from(&images[0])?;
+            let root = shell::spawn(images[0].pid, &images[0].files, |keep| here.set_up_root(images, keep))?;
+            drop(for_children);
+            let root = Tracee::freeze(root).inspect_err(|_| {
+                let _ = wait::kill(root, libc::SIGKILL);
+            })?;
+            let pid = root.pid();
+            // The root has another parent than before, which is gone if the root outlives this program.
+            let go_on = clocks == Clocks::GoOn;
+            let affinity = !cpu.is_taken();
+            let of_others = RebuildOptions {
+                cpu: !how.other_cpu,
+                clocks: go_on,
+                affinity,
+                ..RebuildOptions::standalone()
+            };
+            let of_root = RebuildOptions { pdeathsig: !how.detach, ..of_others };
+            let family = Family::of(images, root, [of_root, of_others]).inspect_err(|_| {
+                let _ = wait::kill(pid, libc::SIGKILL);
+            })?;
+            (clocks, family)
+        }
+    };
     family.forget_parent_death()?;
     family.fill(stream, &mut here)?;
     family.finish(&mut here)?;
@@ -171,6 +202,8 @@ struct LocalFiles {
     how: Standalone,
     /// All PIDs and TIDs that the processes need.
     ids: BTreeSet<i32>,
+    /// The PIDs of the tasks that were made ahead, which have no descriptors.
+    empty: BTreeSet<i32>,
     /// Objects of the image, until they are sealed.
     objects: Option<Objects>,
     /// Mapped files that were gone, and have been made again.
@@ -201,6 +234,7 @@ impl Hooks for LocalFiles {
     ) -> Result<(), RestoreError> {
         let files = &images[who].files;
         let parent = images.iter().find(|parent| parent.pid == images[who].ppid);
+        let parent = parent.filter(|_| !self.empty.contains(&images[who].pid));
         let kept = parent.map(|parent| child_fds::inherited(files, &parent.files)).unwrap_or_default();
         let complete = files.fds.iter().all(|fd| kept.contains(&fd.fd));
         let build = |keep| table::build(files, &self.shared.given[who], self.how.no_input, keep);
@@ -337,7 +371,7 @@ fn reap_orphans() {
 }
 
 /// Fails if the processes of an image contradict each other, or cannot be restored here.
-fn check_family(images: &[ProcessImage]) -> Result<(), RestoreError> {
+fn check_family(images: &[ProcessImage], made_ahead: &BTreeSet<i32>) -> Result<(), RestoreError> {
     let unfit = |what: &str| Err(RestoreError::inconsistent(what));
     let Some(root) = images.first() else { return unfit("there is no process in it") };
     if root.ppid != 0 {
@@ -357,7 +391,7 @@ fn check_family(images: &[ProcessImage]) -> Result<(), RestoreError> {
         }
         // A zombie may be the last owner of the PID. It is soon gone, and the restore waits for that.
         let pids = image.zombies.iter().map(|zombie| zombie.pid).chain([image.pid]);
-        if let Some(id) = pids.into_iter().find(|&id| !is_zombie(id)) {
+        if let Some(id) = pids.into_iter().find(|&id| !made_ahead.contains(&id) && !is_zombie(id)) {
             return Err(taken(id));
         }
     }

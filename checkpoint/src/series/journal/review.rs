@@ -84,18 +84,19 @@ impl Review {
         };
         let [away, home] = review.firsts.clone();
         let at_home = review.chain(home.clone(), &BTreeSet::new(), running)?;
-        let stays: BTreeSet<PathBuf> = at_home.iter().flat_map(|one| one.stays.clone()).collect();
+        let mut stays: BTreeSet<PathBuf> = at_home.iter().flat_map(|one| one.stays.clone()).collect();
         let mut generations = review.chain(away, &stays, running)?;
         // The whole job was away at the checkpoint, and has never come home.
         let ended_away = generations
             .last()
             .is_some_and(|last| !last.is_ended && last.origin.as_ref().is_some_and(|it| it.is_ahead));
-        for one in at_home {
-            let following = one.stays.clone();
+        // A stay at another home has stays of its own.
+        let mut left = Vec::from_iter(at_home.into_iter().rev());
+        while let Some(one) = left.pop() {
+            stays.extend(one.stays.clone());
+            let following = one.stays.iter().map(|stay| review.chain(Some(stay.clone()), &stays, running));
+            left.extend(following.collect::<io::Result<Vec<_>>>()?.into_iter().flatten().rev());
             generations.push(one);
-            for stay in following {
-                generations.extend(review.chain(Some(stay), &stays, running)?);
-            }
         }
         // A shepherd of format 1 has removed its journal when the job came home.
         if home.is_none() && !review.obstacles.is_empty() {

@@ -9,10 +9,12 @@ use crate::resources::checkpoints::subject::Subject;
 use checkpoint::deputy::WITNESS_NAME;
 use checkpoint::inspect::tree;
 use linux::rights::with_capabilities;
+use machine::process;
 use nix::fcntl::{AT_FDCWD, AtFlags};
 use nix::unistd::{AccessFlags, faccessat};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeSet, HashMap, HashSet};
+use std::ffi::OsString;
 use std::io;
 use std::os::unix::fs::FileTypeExt;
 use std::os::unix::net::UnixStream;
@@ -53,10 +55,63 @@ struct Footprint {
     ignored: Vec<PathBuf>,
     folders: Folders,
     mounts: Arc<Mounts>,
-    /// The files that it has made or changed. Some may be gone.
+    traces: Traces,
+    has_checkpoint: bool,
+}
+
+/// The files that a job has made or changed. Some may be gone.
+#[derive(Default)]
+pub struct Traces {
     files: BTreeSet<PathBuf>,
     has_missed_some: bool,
-    has_checkpoint: bool,
+}
+
+impl Traces {
+    pub fn miss(&mut self) {
+        self.has_missed_some = true;
+    }
+
+    pub fn add(&mut self, path: PathBuf) {
+        if !self.has_missed_some && self.files.insert(path) && self.files.len() > 2 * MOST_FILES {
+            self.files.retain(|path| is_left(path));
+            self.has_missed_some = self.files.len() > MOST_FILES;
+        }
+    }
+
+    pub fn ties(&mut self) -> Vec<String> {
+        self.files.retain(|path| is_left(path));
+        let files = self.files.iter().take(MOST_NAMED);
+        let files =
+            files.map(|path| format!("it has written {}, which is in no shared folder", path.display()));
+        files
+            .chain(self.has_missed_some.then(|| "not all of its changes of files were seen".into()))
+            .collect()
+    }
+}
+
+/// The ties to those of these mount points, whose file systems make no events, that this thread may enter.
+pub fn unwatched(points: &[OsString]) -> Vec<String> {
+    let may_enter = |point: &&OsString| {
+        faccessat(AT_FDCWD, point.as_os_str(), AccessFlags::X_OK, AtFlags::AT_EACCESS).is_ok()
+    };
+    let tie = |point: &OsString| {
+        format!("{} is not shared, and its file system does not tell who writes there", point.display())
+    };
+    points.iter().filter(may_enter).take(MOST_NAMED).map(tie).collect()
+}
+
+/// The tie of a process among `all` of a job that does not descend from its `first` one.
+pub fn stray(first: i32, all: impl Iterator<Item = i32>) -> Option<String> {
+    let tree = HashSet::<i32>::from_iter(tree::descendants(Subject::of(first)?.pid));
+    let is_witness = |pid| linux::proc::text(pid, "comm").is_ok_and(|name| name.trim_end() == WITNESS_NAME);
+    let mut outside = all.filter(|pid| !tree.contains(pid) && tree::lives(*pid));
+    // A process that was born since the tree was read has a parent in it.
+    let is_newborn = |pid| {
+        std::iter::successors(Some(pid), |pid| process::parent(*pid)).any(|above| tree.contains(&above))
+    };
+    let pid =
+        outside.find(|&pid| !is_restorer(pid) && !is_witness(pid) && !is_newborn(pid) && tree::lives(pid))?;
+    Some(format!("its process {pid} has lost its parent, and an image holds one tree"))
 }
 
 /// Follows the job that begins with a process, with the rights of its owner.
@@ -67,8 +122,7 @@ pub fn start(pid: i32, Scope { owner, ignored }: Scope, mounts: Arc<Mounts>) -> 
         ignored,
         folders: Folders::new(Arc::clone(&mounts)),
         mounts,
-        files: BTreeSet::new(),
-        has_missed_some: false,
+        traces: Traces::default(),
         has_checkpoint: false,
     };
     Thread::start("footprint", move |told: mpsc::Receiver<Message>, has_lost| {
@@ -76,7 +130,7 @@ pub fn start(pid: i32, Scope { owner, ignored }: Scope, mounts: Arc<Mounts>) -> 
             return;
         }
         for message in told {
-            footprint.has_missed_some |= has_lost.load(SeqCst);
+            footprint.traces.has_missed_some |= has_lost.load(SeqCst);
             if !footprint.take(message) {
                 break;
             }
@@ -113,49 +167,27 @@ impl Footprint {
 
     fn note(&mut self, batch: &Batch) {
         self.processes.take_forks(batch);
-        self.has_missed_some |= batch.has_lost;
+        self.traces.has_missed_some |= batch.has_lost;
         let mut paths = HashMap::new();
         for event in &batch.events {
-            if !self.has_missed_some && (self.processes.has(event.pid) || self.shepherds.contains(&event.pid))
+            if !self.traces.has_missed_some
+                && (self.processes.has(event.pid) || self.shepherds.contains(&event.pid))
+                && let Some(path) = self.folders.path_of(event, &mut paths).filter(|path| self.counts(path))
             {
-                let path = self.folders.path_of(event, &mut paths).filter(|path| self.counts(path));
-                self.files.extend(path);
+                self.traces.add(path);
             }
-        }
-        if !self.has_missed_some && self.files.len() > 2 * MOST_FILES {
-            self.files.retain(|path| is_left(path));
-            self.has_missed_some = self.files.len() > MOST_FILES;
         }
     }
 
     /// The ties of the job, beside the files that its processes have open.
     fn ties(&mut self) -> Vec<String> {
-        self.files.retain(|path| is_left(path));
-        let files = self.files.iter().take(MOST_NAMED);
-        let files =
-            files.map(|path| format!("it has written {}, which is in no shared folder", path.display()));
-        let may_enter =
-            |point: &&Path| faccessat(AT_FDCWD, *point, AccessFlags::X_OK, AtFlags::AT_EACCESS).is_ok();
-        let unwatched = self.mounts.unwatched();
-        let unwatched = unwatched.iter().map(Path::new).filter(|point| self.counts(point)).filter(may_enter);
-        let unwatched = unwatched.take(MOST_NAMED).map(|point| {
-            format!("{} is not shared, and its file system does not tell who writes there", point.display())
-        });
-        let others = [
-            self.has_missed_some.then(|| "not all of its changes of files were seen".into()),
+        let (mut ties, mut points) = (self.traces.ties(), self.mounts.unwatched());
+        points.retain(|point| self.counts(point.as_ref()));
+        ties.extend(unwatched(&points));
+        ties.extend(
             self.has_checkpoint.then(|| "it has a checkpoint, whose journal only this home keeps".into()),
-            self.stray()
-                .map(|pid| format!("its process {pid} has lost its parent, and an image holds one tree")),
-        ];
-        files.chain(unwatched).chain(others.into_iter().flatten()).collect()
-    }
-
-    /// A process of the job that does not descend from its first one.
-    fn stray(&self) -> Option<i32> {
-        let tree = HashSet::<i32>::from_iter(tree::descendants(Subject::of(self.processes.first)?.pid));
-        let is_witness =
-            |pid| linux::proc::text(pid, "comm").is_ok_and(|name| name.trim_end() == WITNESS_NAME);
-        let mut outside = self.processes.all().filter(|pid| !tree.contains(pid));
-        outside.find(|&pid| !is_restorer(pid) && !is_witness(pid) && tree::lives(pid))
+        );
+        ties.extend(stray(self.processes.first, self.processes.all()));
+        ties
     }
 }

@@ -6,6 +6,7 @@ use super::input::Pipe;
 use super::mounts::Mounts;
 use super::names::Names;
 use super::{Marked, Question};
+use checkpoint::cli::handover::restorers;
 use checkpoint::image::streams::Input;
 use checkpoint::series::journal::{self, Entry, Origin, Secret, Writer};
 use checkpoint::series::store::{self, Checkpoint};
@@ -34,13 +35,19 @@ pub enum Message {
     Question(Question, UnixStream),
 }
 
-/// Keeps the journal of the job that begins with a process.
-pub fn start(pid: i32, destination: Destination, mounts: Arc<Mounts>) -> io::Result<Thread<Message>> {
+/// Keeps the journal of the job that begins with a process. `is_taken_over`: that is a `migckpt` which brings the job from another home.
+pub fn start(
+    pid: i32,
+    destination: Destination,
+    is_taken_over: bool,
+    mounts: Arc<Mounts>,
+) -> io::Result<Thread<Message>> {
     let (processes, pipe) = (Processes::of(pid), Pipe::of(pid));
     Thread::start("job", move |told, has_lost| {
         let job = Job {
             processes,
             shepherd: None,
+            is_taken_over,
             pipe,
             destination,
             secret: Secret(rand::random()),
@@ -68,6 +75,7 @@ struct Job {
     processes: Processes,
     /// The process that changes files for those that are away, and keeps a journal of its own.
     shepherd: Option<i32>,
+    is_taken_over: bool,
     pipe: Option<Pipe>,
     destination: Destination,
     secret: Secret,
@@ -90,7 +98,9 @@ impl Job {
         if self.assume(self.destination.clone()).is_err() {
             return;
         }
-        self.distrust_earlier();
+        if !self.is_taken_over {
+            self.distrust_earlier();
+        }
         for message in told {
             match message {
                 Message::Events(batch) => {
@@ -130,11 +140,16 @@ impl Job {
     }
 
     fn answer(&mut self, question: Question, stream: &UnixStream) -> io::Result<()> {
-        if !matches!(question, Question::Follow(_)) {
+        if !matches!(question, Question::Follow(_) | Question::GoOn(..)) {
             self.shepherd = Some(getsockopt(stream, PeerCredentials)?.pid());
         }
         let answer = match question {
             Question::Follow(_) => serde_json::to_vec(&()),
+            Question::GoOn(_, secret) => {
+                self.secret = Secret(secret);
+                self.mark(true)?;
+                serde_json::to_vec(&())
+            }
             Question::Prepare(destination) => {
                 self.assume(destination)?;
                 self.names.saved.prepare(&with_capabilities(|| self.processes.open_files()));
@@ -155,7 +170,11 @@ impl Job {
                 self.write([Entry::Stay(self.destination.folder.join(name).into())]);
                 serde_json::to_vec(&Some((&self.destination.folder, &self.destination.owner)))
             }
-            Question::Detached(_) | Question::HasJournal | Question::Ties => {
+            Question::Detached(_)
+            | Question::HasJournal
+            | Question::Ties
+            | Question::Launcher(..)
+            | Question::TiesOfRun(_) => {
                 return Err(io::ErrorKind::InvalidInput.into());
             }
         };
@@ -199,7 +218,13 @@ impl Job {
         let is_full = self.names.count() > MOST_NAMES;
         self.has_lost.fetch_or(batch.has_lost || is_full, SeqCst);
         let mut paths = HashMap::new();
-        for event in batch.events.iter().filter(|_| !is_full) {
+        // The process that takes the job over renames the offer, which is no file of the job's.
+        let restorers = if self.is_taken_over && !batch.events.is_empty() {
+            Vec::from_iter(restorers(self.processes.first))
+        } else {
+            Vec::new()
+        };
+        for event in batch.events.iter().filter(|event| !is_full && !restorers.contains(&event.pid)) {
             let (is_own, is_shepherds) = (self.processes.has(event.pid), self.shepherd == Some(event.pid));
             let is_near = |(folder, _): &(Inode, _)| self.folders.has(folder) || self.names.has_made(folder);
             if !is_own && !is_shepherds && !event.entry.as_ref().is_some_and(is_near) {
@@ -224,7 +249,9 @@ impl Job {
     /// Notes the files that the job writes and has not closed. They make no event, and will make none if the node dies.
     fn note_open_files(&mut self) -> BTreeMap<PathBuf, bool> {
         self.looked = Instant::now();
-        let open = with_capabilities(|| self.processes.open_files());
+        let mut open = with_capabilities(|| self.processes.open_files());
+        // The process that takes the job over writes its memory there.
+        open.retain(|path, _| !(self.is_taken_over && path.starts_with("/proc")));
         open.keys().for_each(|path| self.names.written(path));
         open
     }

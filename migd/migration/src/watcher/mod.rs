@@ -1,5 +1,5 @@
 //! The watcher: one process for a node, which keeps the [journals](checkpoint::series::journal) of jobs with checkpoints while they
-//! run at home, and notes what detached jobs leave on the node.
+//! run at home, and notes what detached jobs and those of the queue leave on the node.
 //!
 //! The jobs are neither traced nor filtered. fanotify(7) tells of each name that changes and of each file that a writer closes, with
 //! the PID, and the kernel's record of forks tells whose PID that is. So the watcher hears of a change a moment after it. It can undo
@@ -12,7 +12,8 @@
 //! | this one | the questions, and the thread that reads the kernel's events |
 //! | `events`, `mounts` | those events, and the file systems that make them |
 //! | `job`, `footprint` | the thread of a job's journal; that of a detached job |
-//! | `following` | what both need: the job's processes, and paths |
+//! | `launched` | the thread of the queue's jobs |
+//! | `following` | what these need: the job's processes, and paths |
 //! | `names` | what the events mean for the job's files |
 //! | `saved` | the files that the job is likely to change again, as they were |
 //! | `input` | how far it has read its standard input |
@@ -22,6 +23,7 @@ mod following;
 mod footprint;
 mod input;
 mod job;
+mod launched;
 mod mounts;
 mod names;
 mod saved;
@@ -29,6 +31,7 @@ mod saved;
 pub use footprint::Scope;
 
 use checkpoint::image::streams::Input;
+use checkpoint::series::journal::Secret;
 use events::Batch;
 use following::Thread;
 use job::Message;
@@ -41,7 +44,7 @@ use nix::sys::socket::getsockopt;
 use nix::sys::socket::sockopt::PeerCredentials;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
-use std::collections::HashMap;
+use std::collections::hash_map::{Entry, HashMap};
 use std::ffi::OsString;
 use std::io::{self, BufRead, BufReader, Write};
 use std::os::fd::AsFd;
@@ -76,6 +79,8 @@ pub struct WatcherArgs {
 #[derive(Debug, Serialize, Deserialize)]
 enum Question {
     Follow(Destination),
+    /// The process is about to take the job over from another home, whose journal names the generations of this secret.
+    GoOn(Destination, [u8; 32]),
     Prepare(Destination),
     Mark {
         #[serde(rename = "shelf")]
@@ -87,6 +92,10 @@ enum Question {
     Leave(PathBuf),
     Detached(Scope),
     Ties,
+    /// The process is the queue's launcher.
+    Launcher(Vec<PathBuf>, PathBuf),
+    /// The process is a child of that one.
+    TiesOfRun(Owner),
 }
 
 /// What a manifest needs of the watcher.
@@ -126,6 +135,17 @@ impl Watcher {
         self.ask(pid, Question::Follow(destination), ANSWER_LIMIT)
     }
 
+    /// Like [`Watcher::follow`], for the `migckpt` that is about to take a job over. The job's first generation here begins at once.
+    /// The old home names it by [`Watcher::leave_for_good`], so the journals of earlier checkpoints have no gap.
+    pub fn go_on(&self, pid: i32, destination: Destination, secret: [u8; 32]) -> io::Result<()> {
+        self.ask(pid, Question::GoOn(destination, secret), ANSWER_LIMIT)
+    }
+
+    /// Notes that a frozen job with this series may go on at the home that has this secret. Returns whether that is in its journal.
+    pub fn leave_for_good(&self, pid: i32, series: &Path, secret: [u8; 32]) -> bool {
+        self.leave(pid, series.join(Secret(secret).name(1))).is_some()
+    }
+
     /// Has noted from now on what a process and all that it starts leave on this node.
     pub fn follow_detached(&self, pid: i32, scope: Scope) -> io::Result<()> {
         self.ask(pid, Question::Detached(scope), ANSWER_LIMIT)
@@ -134,6 +154,17 @@ impl Watcher {
     /// The ties of such a job, beside the files that its processes have open.
     pub fn ties(&self, pid: i32) -> io::Result<Vec<String>> {
         self.ask(pid, Question::Ties, READ_LIMIT)
+    }
+
+    /// Has noted from now on what the jobs of the queue's launcher leave on this node, outside of the `ignored` folders and of the
+    /// paths that begin like `scratch`.
+    pub fn follow_launcher(&self, pid: i32, ignored: Vec<PathBuf>, scratch: PathBuf) -> io::Result<()> {
+        self.ask(pid, Question::Launcher(ignored, scratch), ANSWER_LIMIT)
+    }
+
+    /// Like [`Watcher::ties`], for such a job.
+    pub fn ties_of_run(&self, pid: i32, owner: Owner) -> io::Result<Vec<String>> {
+        self.ask(pid, Question::TiesOfRun(owner), READ_LIMIT)
     }
 
     /// Has files read while the job runs, for which it would be frozen at the mark.
@@ -167,13 +198,14 @@ impl Watcher {
 struct Hub {
     jobs: HashMap<(i32, u64), Thread<Message>>,
     footprints: HashMap<(i32, u64), Thread<footprint::Message>>,
+    launchers: HashMap<(i32, u64), Thread<launched::Message>>,
     mounts: Arc<Mounts>,
     forks: Option<TaskEvents>,
 }
 
 impl Hub {
     fn is_idle(&self) -> bool {
-        self.jobs.is_empty() && self.footprints.is_empty()
+        self.jobs.is_empty() && self.footprints.is_empty() && self.launchers.is_empty()
     }
 
     /// Gives each job the events so far.
@@ -186,7 +218,8 @@ impl Hub {
         let batch = Arc::new(Batch { at, forks: forks.unwrap_or_default().forks, events, has_lost });
         self.jobs.retain(|_, job| job.tell(Message::Events(Arc::clone(&batch))));
         self.footprints.retain(|_, job| job.tell(footprint::Message::Events(Arc::clone(&batch))));
-        !batch.events.is_empty()
+        self.launchers.retain(|_, jobs| jobs.tell(launched::Message::Events(Arc::clone(&batch))));
+        !batch.events.is_empty() || !self.launchers.is_empty() && !batch.forks.is_empty()
     }
 
     /// Passes a question on to its job. The asker of one that has none gets no answer.
@@ -211,8 +244,32 @@ impl Hub {
                 thread.ok_or(io::ErrorKind::NotFound)?.tell(footprint::Message::Ties(stream));
                 return Ok(());
             }
+            Question::Launcher(folders, scratch) => {
+                if let Entry::Vacant(place) =
+                    self.launchers.entry(key_of(pid).ok_or(io::ErrorKind::NotFound)?)
+                {
+                    place.insert(launched::start(
+                        pid,
+                        (folders.clone(), scratch.clone()),
+                        Arc::clone(&self.mounts),
+                    )?);
+                }
+                return Ok(serde_json::to_writer(stream, &())?);
+            }
+            Question::TiesOfRun(owner) => {
+                let thread = process::parent(pid).and_then(key_of).and_then(|key| self.launchers.get(&key));
+                thread.ok_or(io::ErrorKind::NotFound)?.tell(launched::Message::Ties(
+                    pid,
+                    owner.clone(),
+                    stream,
+                ));
+                return Ok(());
+            }
             Question::Leave(_) => {
                 let shepherd = getsockopt(&stream, PeerCredentials)?.pid();
+                self.launchers
+                    .values()
+                    .for_each(|jobs| _ = jobs.tell(launched::Message::Leaves { pid, shepherd }));
                 self.footprints
                     .values()
                     .for_each(|job| _ = job.tell(footprint::Message::Leaves { pid, shepherd }));
@@ -222,12 +279,16 @@ impl Hub {
         };
         let key = key.ok_or(io::ErrorKind::NotFound)?;
         if let Question::Follow(destination)
+        | Question::GoOn(destination, _)
         | Question::Prepare(destination)
         | Question::Mark { destination, .. } = &question
             && !self.jobs.contains_key(&key)
         {
-            self.footprints.values().for_each(|job| _ = job.tell(footprint::Message::Checkpoint(pid)));
-            self.jobs.insert(key, job::start(pid, destination.clone(), Arc::clone(&self.mounts))?);
+            // Only the checkpoints of `mosrun -A` have a number to keep, and they go on at another home.
+            let footprints = self.footprints.values().filter(|_| destination.keep.is_none());
+            footprints.for_each(|job| _ = job.tell(footprint::Message::Checkpoint(pid)));
+            let is_new = matches!(question, Question::GoOn(..));
+            self.jobs.insert(key, job::start(pid, destination.clone(), is_new, Arc::clone(&self.mounts))?);
         }
         self.jobs.get(&key).map(|job| job.tell(Message::Question(question, stream)));
         Ok(())
@@ -239,8 +300,13 @@ pub fn main(args: &WatcherArgs) -> anyhow::Result<()> {
     let forks = TaskEvents::open().and_then(|forks| forks.listen(true).map(|()| forks));
     let forks =
         forks.inspect_err(|error| tracing::warn!(%error, "nothing tells which files jobs change at home"));
-    let mut hub =
-        Hub { jobs: HashMap::new(), footprints: HashMap::new(), mounts: Mounts::watch()?, forks: forks.ok() };
+    let mut hub = Hub {
+        jobs: HashMap::new(),
+        footprints: HashMap::new(),
+        launchers: HashMap::new(),
+        mounts: Mounts::watch()?,
+        forks: forks.ok(),
+    };
     let _ = std::fs::remove_file(&args.control);
     let listener = UnixListener::bind(&args.control)?;
     listener.set_nonblocking(true)?;

@@ -35,9 +35,16 @@ fn remove_tree(path: &Path) {
     }
 }
 
+/// The beginning of the path of each run's temporary files.
+pub fn scratch_prefix() -> PathBuf {
+    std::env::temp_dir().join("mosq-")
+}
+
 impl Scratch {
     pub fn new(number: u64) -> Scratch {
-        Scratch { folder: std::env::temp_dir().join(format!("mosq-{number}-{:016x}", rand::random::<u64>())) }
+        let mut folder = scratch_prefix().into_os_string();
+        folder.push(format!("{number}-{:016x}", rand::random::<u64>()));
+        Scratch { folder: folder.into() }
     }
 
     pub fn script(&self) -> PathBuf {
@@ -46,6 +53,11 @@ impl Scratch {
 
     pub fn host_file(&self) -> PathBuf {
         self.folder.with_extension("hosts")
+    }
+
+    /// All that the run may have.
+    pub fn paths(&self) -> [PathBuf; 3] {
+        [self.folder.clone(), self.script(), self.host_file()]
     }
 
     /// Makes the folder for a run that has no first process.

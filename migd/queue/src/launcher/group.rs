@@ -178,10 +178,6 @@ impl Group {
         members(&self.folders[0])
     }
 
-    pub fn signal(&self, signal: i32) {
-        self.members().into_iter().for_each(|pid| _ = linux::wait::kill(pid, signal));
-    }
-
     /// Kills all processes, and waits for their end.
     pub async fn empty(&self) {
         empty(&self.folders[0]).await;

@@ -7,11 +7,13 @@
 //! | this one | its connections, and the list of runs |
 //! | `run`, `steps` | one run, and the ranks that are started within it |
 //! | `program`, `place` | the start of a run's first process, and what it shares with those ranks |
+//! | `homes` | runs that leave for another home, or come from one |
 //! | `notice` | what a job is told of its end |
 //! | `spawn`, `group`, `tree`, `files` | their processes, control groups and files |
 
 mod files;
 mod group;
+mod homes;
 mod notice;
 mod place;
 mod program;
@@ -20,6 +22,8 @@ mod spawn;
 mod steps;
 mod tree;
 
+pub(crate) use files::Scratch;
+pub use files::scratch_prefix;
 pub use group::make_cpu_group;
 
 pub use spawn::gate;
@@ -28,7 +32,7 @@ use crate::link::{
     self, Caller, Cause, End, Followed, FromDaemon, Held, Order, Owner, Part, Pulse, Report, RunOrder,
     RunReport,
 };
-use crate::link::{CpuQuota, Serial, ToDaemon, Work};
+use crate::link::{Arrival, CpuQuota, Serial, ToDaemon, Work};
 use files::Images;
 use group::Groups;
 use queue_api::step::{FromRanks, Step};
@@ -78,6 +82,9 @@ pub struct Arguments {
 enum Message {
     Order(RunOrder),
     Step(Box<Step>, UnixStream),
+    /// See [`Caller::Leave`].
+    Leave(Vec<String>, UnixStream),
+    Arrive(Arrival, UnixStream),
 }
 
 /// A run, until the server has its end on disk.
@@ -96,6 +103,8 @@ struct Launcher {
     runs: RefCell<BTreeMap<Serial, Slot>>,
     /// A run has started, or a pulse has come.
     started: Notify,
+    /// The server has answered a [`Report::Echo`].
+    echoed: Notify,
     /// The epoch of the newest server, and the way to it.
     server: RefCell<(u64, Option<mpsc::UnboundedSender<Report>>)>,
     daemon: RefCell<Option<mpsc::UnboundedSender<ToDaemon>>>,
@@ -126,6 +135,7 @@ pub fn main(arguments: Arguments) -> anyhow::Result<()> {
             kill_wait: Duration::from_millis(arguments.kill_wait_ms),
             runs: RefCell::default(),
             started: Notify::new(),
+            echoed: Notify::new(),
             server: RefCell::default(),
             daemon: RefCell::default(),
             is_outdated: Cell::new(false),
@@ -155,6 +165,13 @@ impl Launcher {
                     Caller::Daemon => launcher.serve_daemon(stream).await,
                     Caller::Server { epoch } => launcher.serve_server(epoch, stream).await,
                     Caller::Step(owner) => launcher.serve_step(&owner, stream).await,
+                    Caller::List(pulse) => launcher.list_runs(*pulse, stream).await,
+                    Caller::Leave(serial, refusers) => {
+                        launcher.pass_on(serial, Message::Leave(refusers, stream)).await
+                    }
+                    Caller::Arrive(arrival) => {
+                        launcher.pass_on(arrival.serial, Message::Arrive(arrival, stream)).await
+                    }
                 }
             });
         }
@@ -240,6 +257,11 @@ impl Launcher {
         match order {
             Order::Work(new) => *work = Some(Rc::from(new)),
             Order::Start(part) => work.iter().for_each(|work| self.start((*part).clone(), Rc::clone(work))),
+            Order::Expect(part) => work.iter().for_each(|work| {
+                let inbox = self.add_slot(&part, true);
+                self.await_end(part.serial, Rc::clone(self).expect((*part).clone(), Rc::clone(work), inbox));
+            }),
+            Order::Echo => self.echoed.notify_waiters(),
             Order::Run(serial, order) => {
                 drop(self.runs.borrow().get(&serial).map(|slot| slot.messages.send(Message::Order(order))))
             }
@@ -260,20 +282,36 @@ impl Launcher {
         }
     }
 
-    fn start(self: &Rc<Self>, part: Part, work: Rc<Work>) {
-        let ((messages, inbox), serial, resumes) = (mpsc::unbounded_channel(), part.serial, part.resumes);
-        let held = Held { part: part.clone(), ran_ms: 0, is_moving: false, end: None };
-        self.runs.borrow_mut().insert(serial, Slot { held, begun: Instant::now(), used_bytes: 0, messages });
+    /// Adds a run to the list. Returns what it is told.
+    fn add_slot(&self, part: &Part, is_moving: bool) -> mpsc::UnboundedReceiver<Message> {
+        let (messages, inbox) = mpsc::unbounded_channel();
+        let held = Held { part: part.clone(), ran_ms: 0, is_moving, end: None };
+        self.runs
+            .borrow_mut()
+            .insert(part.serial, Slot { held, begun: Instant::now(), used_bytes: 0, messages });
         self.started.notify_waiters();
+        inbox
+    }
+
+    fn start(self: &Rc<Self>, part: Part, work: Rc<Work>) {
+        let (inbox, serial, resumes) = (self.add_slot(&part, false), part.serial, part.resumes);
         let (run, launcher) = (Run::start(Rc::clone(self), part, work), Rc::clone(self));
-        spawn_local(async move {
-            let end = match run {
+        self.await_end(serial, async move {
+            match run {
                 Ok(run) => run.follow(inbox).await,
                 Err(error) => {
                     let note = Some(format!("{} could not start it: {error}", launcher.node));
                     End { cause: if resumes { Cause::Exited } else { Cause::Unfit }, note, ..End::default() }
                 }
-            };
+            }
+        });
+    }
+
+    /// Has a task follow a run, and keep and report its end.
+    fn await_end(self: &Rc<Self>, serial: Serial, run: impl Future<Output = End> + 'static) {
+        let launcher = Rc::clone(self);
+        spawn_local(async move {
+            let end = run.await;
             launcher.runs.borrow_mut().entry(serial).and_modify(|slot| slot.held.end = Some(end.clone()));
             launcher.report(serial, RunReport::Ended(end));
         });

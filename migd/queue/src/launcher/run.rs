@@ -5,8 +5,9 @@ use super::group::Limits;
 use super::place::{Place, Steps};
 use super::spawn::{Child, ChildEnd};
 use super::{Launcher, Message, notice, program, steps, tree};
-use crate::link::{Cause, CpuQuota, End, Part, RunOrder, RunReport, Work};
+use crate::link::{Arrival, Cause, CpuQuota, End, Part, RunOrder, RunReport, Work};
 use api::quantity;
+use checkpoint::cli::handover::restorers;
 use queue_api::{Exit, Program, Share};
 use std::collections::VecDeque;
 use std::io;
@@ -20,14 +21,14 @@ const LOOK_EVERY: Duration = Duration::from_millis(100);
 const ASTRAY_FOR: Duration = Duration::from_secs(10);
 
 pub struct Run {
-    launcher: Rc<Launcher>,
+    pub launcher: Rc<Launcher>,
     pub part: Part,
     pub place: Rc<Place>,
     /// The first process.
     child: Option<Child>,
-    begun: Instant,
+    pub begun: Instant,
     end: End,
-    is_warned: bool,
+    pub is_warned: bool,
     /// A user has cancelled or requeued it.
     is_cancelled: bool,
     paused_since: Option<Instant>,
@@ -42,14 +43,11 @@ pub struct Run {
 }
 
 impl Run {
-    /// Makes a run's group and starts its program. An error is this node's, and not the job's.
-    pub fn start(launcher: Rc<Launcher>, part: Part, work: Rc<Work>) -> io::Result<Run> {
+    /// Makes a run's group. An error is this node's, and not the job's.
+    pub fn new(launcher: Rc<Launcher>, part: Part, work: Rc<Work>, scratch: Scratch) -> io::Result<Run> {
         launcher.check_account(&work.owner, &part.placement.submit_node)?;
-        let number = part.placement.number;
-        let scratch = if part.resumes { launcher.images.scratch(number) } else { Ok(Scratch::new(number)) };
-        let scratch = scratch.map_err(|error| io::Error::other(format!("its image is gone: {error}")))?;
         let group = launcher.groups.take(limits(&part, &launcher.node))?;
-        let mut run = Run {
+        Ok(Run {
             launcher,
             part,
             place: Rc::new(Place { work, group, scratch, steps: Steps::default() }),
@@ -64,7 +62,15 @@ impl Run {
             asked: None,
             astray_since: None,
             abandoned: None,
-        };
+        })
+    }
+
+    /// Makes a run, and starts its program.
+    pub fn start(launcher: Rc<Launcher>, part: Part, work: Rc<Work>) -> io::Result<Run> {
+        let number = part.placement.number;
+        let scratch = if part.resumes { launcher.images.scratch(number) } else { Ok(Scratch::new(number)) };
+        let scratch = scratch.map_err(|error| io::Error::other(format!("its image is gone: {error}")))?;
+        let mut run = Run::new(launcher, part, work, scratch)?;
         let Place { work, group, scratch, .. } = &*run.place;
         run.child = match &work.launch.program {
             _ if run.part.resumes => Some(run.launcher.images.restore(number, &work.owner, group)?),
@@ -76,7 +82,13 @@ impl Run {
         Ok(run)
     }
 
-    fn share(&self) -> &Share {
+    /// Takes the process in which the run comes from another home.
+    pub fn go_on_with(&mut self, child: Child, arrival: &Arrival) {
+        self.begun = self.begun.checked_sub(Duration::from_millis(arrival.ran_ms)).unwrap_or(self.begun);
+        (self.child, self.is_warned) = (Some(child), arrival.is_warned);
+    }
+
+    pub fn share(&self) -> &Share {
         &self.part.placement.shares[self.part.share]
     }
 
@@ -84,7 +96,7 @@ impl Run {
         CpuQuota { task: self.part.placement.number, cpus: self.share().cpus }
     }
 
-    fn is_away(&self) -> bool {
+    pub fn is_away(&self) -> bool {
         self.share().node != self.launcher.node
     }
 
@@ -116,6 +128,15 @@ impl Run {
                         steps::start(&self.place, &self.part, &self.launcher, *step, stream);
                         None
                     }
+                    Message::Leave(refusers, daemon) => {
+                        let home = match self.whole_tree() {
+                            Ok(_) => self.launcher.ask_for_home(self.part.serial, &refusers, &mut messages, &mut early).await,
+                            Err(why) => Err(why),
+                        };
+                        self.leave(home, daemon).await;
+                        None
+                    }
+                    Message::Arrive(..) => None,
                 },
                 _ = looks.tick() => self.look().await,
             };
@@ -165,7 +186,9 @@ impl Run {
             RunOrder::Abandon(grace_ms) if self.part.share == 0 => {
                 self.abandoned = Some((Duration::from_millis(grace_ms), Instant::now()))
             }
-            RunOrder::Abandon(_) => {}
+            // The daemon has stopped waiting for this answer.
+            RunOrder::Rehome(Ok((_, next))) => self.report(RunReport::Stayed(next)),
+            RunOrder::Abandon(_) | RunOrder::Rehome(Err(_)) | RunOrder::CallOff => {}
             RunOrder::Limit(limit_ms) => {
                 self.is_warned &= limit_ms <= self.part.limit_ms && limit_ms.is_some();
                 self.part.limit_ms = limit_ms;
@@ -187,13 +210,13 @@ impl Run {
         None
     }
 
-    fn report(&self, report: RunReport) {
+    pub fn report(&self, report: RunReport) {
         self.launcher.report(self.part.serial, report);
     }
 
     fn signal(&self, signal: i32, to_script: bool, to_ranks: bool) {
         match (to_script, to_ranks) {
-            (true, true) => self.place.group.signal(signal),
+            (true, true) => self.signal_all(signal),
             (true, false) => self.child.iter().for_each(|child| child.signal(signal)),
             (false, _) => {
                 let ranks = tree::ranks(&self.place.group.members(), &self.place.steps.leaders());
@@ -202,11 +225,18 @@ impl Run {
         }
     }
 
+    /// Signals each process once. A restorer would pass the signal on to the job's first process, which has got it too.
+    fn signal_all(&self, signal: i32) {
+        let restorers = Vec::from_iter(self.child.iter().flat_map(|child| restorers(child.pid)));
+        let members = self.place.group.members().into_iter().filter(|pid| !restorers.contains(pid));
+        members.for_each(|pid| _ = linux::wait::kill(pid, signal));
+    }
+
     /// Gives the processes their grace, unless they are to end at once.
     async fn stop(&mut self, cause: Cause, at_once: bool) -> Cause {
         let (group, deadline) = (&self.place.group, Instant::now() + self.launcher.kill_wait);
         if !at_once {
-            [libc::SIGTERM, libc::SIGCONT].into_iter().for_each(|signal| group.signal(signal));
+            [libc::SIGTERM, libc::SIGCONT].into_iter().for_each(|signal| self.signal_all(signal));
             while Instant::now() < deadline && !group.members().is_empty() {
                 tokio::time::sleep(LOOK_EVERY / 10).await;
             }
@@ -215,7 +245,7 @@ impl Run {
     }
 
     /// The first process, if all others are its descendants.
-    fn whole_tree(&self) -> Result<i32, String> {
+    pub fn whole_tree(&self) -> Result<i32, String> {
         let pid =
             self.child.as_ref().filter(|_| self.part.placement.shares.len() == 1).map(|child| child.pid);
         let pid = pid.ok_or("it runs in the foreground, or on several nodes")?;
@@ -225,7 +255,7 @@ impl Run {
         }
     }
 
-    async fn move_to(&mut self, node: String) -> Result<(), String> {
+    pub async fn move_to(&mut self, node: String) -> Result<(), String> {
         let pid = self.whole_tree()?;
         self.place.group.limit(None);
         self.launcher.note(&self.part, true);
@@ -262,12 +292,12 @@ impl Run {
     async fn look(&mut self) -> Option<Cause> {
         if self.launcher.must_pause() {
             self.paused_since.get_or_insert_with(Instant::now);
-            self.place.group.signal(libc::SIGSTOP);
+            self.signal_all(libc::SIGSTOP);
             return None;
         }
         if let Some(since) = self.paused_since.take() {
             self.begun += since.elapsed();
-            self.place.group.signal(libc::SIGCONT);
+            self.signal_all(libc::SIGCONT);
         }
         self.look_at_memory();
         self.place.new_steps().into_iter().for_each(|news| self.report(RunReport::Steps(news)));
@@ -338,7 +368,7 @@ impl Run {
     }
 
     /// Ends all processes, and removes what the run has had.
-    async fn finish(mut self) -> End {
+    pub async fn finish(mut self) -> End {
         let (ran, mut has_failed) = (self.begun.elapsed(), false);
         if let Some(child) = &mut self.child {
             // It may not have entered the group yet.

@@ -27,6 +27,8 @@ pub enum Then {
     Settle(u64, Vec<u32>, bool),
     /// A launcher can forget a run.
     Forget(usize, Serial),
+    /// A run can go to the home that expects it under the second serial.
+    Expect(Serial, Serial),
     /// A node gets tasks.
     Open(usize),
     /// A request is carried out that needs the jobs of these numbers.

@@ -8,6 +8,7 @@
 //! | `admission`, `forecast`, `requests`, `actions` | what users ask |
 //! | `schedule` | asks [`loadsched::queue`] what starts, moves and is parked |
 //! | `runs`, `reports` | tasks that run, and what launchers tell of them |
+//! | `homes` | runs that get another home |
 
 mod actions;
 mod admission;
@@ -15,6 +16,7 @@ mod clients;
 mod disk;
 mod forecast;
 mod frames;
+mod homes;
 mod job;
 mod jobs;
 mod nodes;
@@ -294,6 +296,7 @@ impl Server {
                     touched.insert(id);
                 }
                 (Then::Forget(node, serial), _) => self.nodes[node].send(Order::Forget(serial)),
+                (Then::Expect(serial, next), _) => drop(self.announce_home(serial, next)),
                 (Then::Open(node), _) => {
                     self.nodes.set_on_disk(node, self.disk.meta.nodes.contains(&self.nodes[node].name))
                 }

@@ -22,7 +22,15 @@ impl Server {
             Report::Run(serial, RunReport::Ended(end)) if self.runs.contains_key(&serial) => {
                 self.end_part(serial, node, end)
             }
-            Report::Run(serial, RunReport::Ended(_)) => self.disk.then(Then::Forget(node, serial)),
+            Report::Run(serial, RunReport::Ended(end)) => {
+                if !self.hear_next_home(serial, false, Some(end)) {
+                    self.disk.then(Then::Forget(node, serial));
+                }
+            }
+            Report::Run(serial, RunReport::Leaves(refusers)) => self.find_home(serial, &refusers),
+            Report::Run(serial, RunReport::Stayed(next)) => drop(self.stay(serial, next)),
+            Report::Run(serial, RunReport::Arrived) => drop(self.hear_next_home(serial, true, None)),
+            Report::Echo => self.nodes[node].send(Order::Echo),
             Report::Run(serial, RunReport::Outgrown(bytes)) => self.grow(serial, node, bytes),
             Report::Run(serial, RunReport::Moved(to, failure)) => self.note_move(serial, &to, failure),
             Report::Run(serial, RunReport::Steps(news)) => self.note_steps(serial, news),
@@ -66,7 +74,7 @@ impl Server {
     fn note_move(&mut self, serial: Serial, to: &str, failure: Option<String>) {
         let node = self.nodes.place(to, self.now_ms);
         let Some(run) = self.runs.get_mut(&serial) else { return };
-        if std::mem::take(&mut run.is_moving) {
+        if run.next.is_none() && std::mem::take(&mut run.is_moving) {
             let target = run.shares.pop().filter(|target| target.node == node);
             run.shares[0] = target.unwrap_or(run.shares[0]);
         }
@@ -85,6 +93,9 @@ impl Server {
         self.lose_all_but(node, &held);
         for one in held {
             let serial = one.part.serial;
+            if self.hear_next_home(serial, !one.is_moving, one.end.clone()) {
+                continue;
+            }
             if self.is_unrecorded(&one) {
                 self.adopt(node, &one);
             }
@@ -110,7 +121,7 @@ impl Server {
             .get(part.placement.task.job)
             .filter(|job| job.is_inherited && part.serial > job.record.rerun_after);
         job.is_some_and(|job| match job.live.get(&index) {
-            Some(task) => task.serial < part.serial,
+            Some(task) => task.serial.max(task.offered) < part.serial,
             None => job.waiting.contains(index) || job.blocked.contains(index),
         })
     }
@@ -131,7 +142,7 @@ impl Server {
     /// Tells a launcher again what it may have missed, and takes in what the server has.
     fn repeat_orders(&mut self, node: usize, part: &crate::link::Part, is_moving: bool) {
         let (serial, now) = (part.serial, &part.placement.shares[part.share]);
-        let Some(run) = self.runs.get_mut(&serial) else { return };
+        let Some(run) = self.runs.get_mut(&serial).filter(|run| run.next.is_none()) else { return };
         let Some(share) = run.shares.get_mut(part.share) else { return };
         share.amount.memory = share.amount.memory.max(now.memory);
         let (id, index, is_first_over) = (run.job, run.index, run.parts.iter().any(|(_, end)| end.is_some()));
@@ -164,6 +175,7 @@ impl Server {
 
     /// Loses the parts on a node that have not ended, and that its launcher does not hold.
     fn lose_all_but(&mut self, node: usize, held: &[Held]) {
+        self.lose_next_homes(node, held);
         let is_missing = |run: &&super::runs::Run| {
             run.parts.iter().any(|(own, end)| *own == node && end.is_none())
                 && held.iter().all(|one| one.part.serial != run.serial)

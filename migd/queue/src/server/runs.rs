@@ -2,6 +2,7 @@
 
 use super::Server;
 use super::disk::Then;
+use super::homes::NextHome;
 use super::nodes::Nodes;
 use crate::link::{Cause, End, Order, Part, RunOrder, Serial, Work};
 use crate::store::records::{JobRecord, TaskRecord};
@@ -30,6 +31,7 @@ pub struct Run {
     pub used_bytes: u64,
     /// It is being parked until there is so much memory for it, bytes.
     pub parked_for: Option<u64>,
+    pub next: Option<NextHome>,
 }
 
 /// How long a task may still run.
@@ -53,7 +55,7 @@ impl Run {
         let parts =
             [nodes.place(&task.home, now_ms)].into_iter().chain(others).map(|node| (node, None)).collect();
         let is_plain = shares.len() == 1 && !job.is_allocation && job.spec.resources.counted.is_empty();
-        Run {
+        let mut run = Run {
             job: job.id,
             index,
             serial: task.serial,
@@ -68,12 +70,18 @@ impl Run {
             can_park: is_plain,
             used_bytes: 0,
             parked_for: None,
-        }
+            next: None,
+        };
+        task.next_home.iter().for_each(|name| run.head_for(task.offered, nodes.place(name, now_ms)));
+        run
     }
 
     /// Gives an order to the launchers of the parts that have not ended.
     pub fn order(&mut self, nodes: &Nodes, order: &RunOrder) {
         self.is_ending |= matches!(order, RunOrder::Stop { .. } | RunOrder::Park);
+        if let Some(next) = &mut self.next {
+            return next.deferred.push(order.clone());
+        }
         let parts = self.parts.iter().filter(|(_, end)| end.is_none());
         parts.for_each(|(node, _)| nodes[*node].send(Order::Run(self.serial, order.clone())));
     }
@@ -147,19 +155,8 @@ impl Server {
             }
         };
         let home = if job.record.is_shared { &shares[0].node } else { &job.record.submit_node }.clone();
-        let network_of =
-            self.nodes.find(if job.record.is_allocation { &job.record.submit_node } else { &home });
-        let placement = Placement {
-            task: job.record.task_id(index),
-            number: earlier.number,
-            restarts: earlier.restarts,
-            shares,
-            submit_node: job.record.submit_node.clone(),
-            is_shared: job.record.is_shared,
-            user: (job.record.owner.uid, job.record.owner.name.clone()),
-            gid: job.record.owner.gid,
-            address: network_of.and_then(|node| self.nodes[node].address),
-        };
+        let job = self.jobs.get(id)?;
+        let placement = self.placement(&job.record, index, &earlier, shares, &home);
         self.next_serial += 1;
         let part = Part {
             serial: self.next_serial,
@@ -172,19 +169,46 @@ impl Server {
             holder.say(Response::Granted(Box::new(part.placement.clone()), Box::new(job.record.spec.clone())))
         });
         self.record_start(&part, home, self.now_ms);
-        let job = self.jobs.get(id)?;
-        for (share, (node, _)) in self.runs.get(&part.serial)?.parts.iter().enumerate() {
-            let node = &mut self.nodes[*node];
-            if node.work.replace(id) != Some(id) {
-                node.send(Order::Work(Box::new(Work {
-                    spec: job.record.spec.clone(),
-                    launch: job.program.whole(),
-                    owner: job.record.owner.clone(),
-                })));
-            }
-            node.send(Order::Start(Box::new(Part { share, ..part.clone() })));
+        for (share, node) in
+            Vec::from_iter(self.runs.get(&part.serial)?.parts.iter().map(|(node, _)| *node).enumerate())
+        {
+            self.send_work(node, id);
+            self.nodes[node].send(Order::Start(Box::new(Part { share, ..part.clone() })));
         }
         Some(())
+    }
+
+    /// What a launcher is told of a task with these shares and this home.
+    pub(super) fn placement(
+        &self,
+        job: &JobRecord,
+        index: u32,
+        task: &TaskRecord,
+        shares: Vec<Share>,
+        home: &str,
+    ) -> Placement {
+        let network_of = self.nodes.find(if job.is_allocation { &job.submit_node } else { home });
+        Placement {
+            task: job.task_id(index),
+            number: task.number,
+            restarts: task.restarts,
+            shares,
+            submit_node: job.submit_node.clone(),
+            is_shared: job.is_shared,
+            user: (job.owner.uid, job.owner.name.clone()),
+            gid: job.owner.gid,
+            address: network_of.and_then(|node| self.nodes[node].address),
+        }
+    }
+
+    /// Sends a launcher the work of a job, unless that is the last which it has got.
+    pub(super) fn send_work(&mut self, node: usize, id: u64) {
+        if let Some(job) = self.jobs.get(id)
+            && self.nodes[node].work.replace(id) != Some(id)
+        {
+            let (spec, owner) = (job.record.spec.clone(), job.record.owner.clone());
+            self.nodes[node].send(Order::Work(Box::new(Work { spec, launch: job.program.whole(), owner })));
+        }
     }
 
     /// Notes that a task runs. `home`: the node of the launcher that has its program.
@@ -208,6 +232,7 @@ impl Server {
             started_ms: earlier.started_ms.or(Some(since_ms)),
             running_since_ms: since_ms,
             is_saved: false,
+            next_home: None,
             ..earlier
         };
         self.runs.insert(part.serial, Run::of(&job.record, index, &task, &mut self.nodes, self.now_ms));
@@ -224,6 +249,11 @@ impl Server {
         self.note_steps(serial, std::mem::take(&mut end.steps));
         let Some(run) = self.runs.get_mut(&serial) else { return };
         let Some(at) = run.parts.iter().position(|(own, end)| *own == node && end.is_none()) else { return };
+        if run.next.is_some() {
+            run.parts[at].1 = Some(end);
+            self.settle_home(serial);
+            return;
+        }
         if let (Cause::Unfit, Some(job)) = (end.cause, self.jobs.get_mut(run.job)) {
             let refuser = if job.record.is_shared { node } else { run.shares[0].node };
             job.unfit.insert(self.nodes[refuser].name.clone());
@@ -289,9 +319,9 @@ impl Server {
             return self.end_task(run.job, run.index, TaskRecord { cancelled_by, ..task });
         }
         if task.state == State::Pending {
-            let TaskRecord { number, serial, cpu_ms, note, .. } = task;
+            let TaskRecord { number, serial, offered, cpu_ms, note, .. } = task;
             let restarts = task.restarts + u32::from(end.cause != Cause::Unfit);
-            task = TaskRecord { number, serial, restarts, cpu_ms, note, ..TaskRecord::default() };
+            task = TaskRecord { number, serial, offered, restarts, cpu_ms, note, ..TaskRecord::default() };
         }
         self.disk.batch.tasks.insert((run.job, run.index), Some(task.clone()));
         self.jobs.get_mut(run.job).map(|job| job.live.insert(run.index, task));

@@ -61,7 +61,7 @@ struct Candidate {
 }
 
 impl Server {
-    fn refresh_allowed(&mut self, id: u64) {
+    pub(super) fn refresh_allowed(&mut self, id: u64) {
         if let Some(job) = self.jobs.get_mut(id).filter(|job| job.allowed.0 != self.nodes.version) {
             let allowed = self.nodes.allowed(&job.record, self.rules.queue(job.record.queue()), &job.unfit);
             job.allowed = (self.nodes.version, allowed.into());

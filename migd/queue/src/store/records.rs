@@ -90,6 +90,12 @@ pub struct TaskRecord {
     pub shares: Vec<Share>,
     /// The node whose launcher has its program, or its image.
     pub home: String,
+    /// The node whose launcher expects it, and may have it already.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub next_home: Option<String>,
+    /// The last serial under which another launcher was to expect it.
+    #[serde(skip_serializing_if = "is_zero")]
+    pub offered: Serial,
     pub started_ms: Option<u64>,
     /// The beginning of its present run, which is later than its start if it has been on disk.
     pub running_since_ms: u64,
@@ -108,6 +114,10 @@ pub struct TaskRecord {
     pub note: Option<String>,
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub steps: Vec<StepEntry>,
+}
+
+fn is_zero(serial: &Serial) -> bool {
+    *serial == 0
 }
 
 impl JobRecord {

@@ -286,6 +286,7 @@ mod tests {
                 stored_bytes,
                 has_streams: true,
                 positions: 0,
+                works_in_shared: false,
             };
             let mut calls = HomeCalls::since_start();
             calls.at_home(&Stat { cpu_ms: 500, system_ms: 80, ..Stat::default() }, reading, 0);

@@ -1,6 +1,7 @@
 //! The batch queue as its users see it. The situations are functions of `programs/queue/situations.sh`.
 
 mod faults;
+mod homes;
 mod shims;
 
 use systest::lab::Lab;

@@ -1,6 +1,6 @@
 //! Detached jobs, and their changes of home.
 
-use systest::lab::{Lab, Ran, wait_until};
+use systest::lab::{Lab, Ran, Running, wait_until};
 
 /// Counts through a pipe until the file `end` is there, and then tells whether its PID has changed.
 const COUNTER: &str = r#"sh -c 'first=$(cut -d" " -f4 /proc/self/stat)
@@ -132,7 +132,7 @@ fn each_tie_is_named_and_its_job_runs_on() {
         ("folder", "", "cd /tmp", "it works in /tmp"),
         ("lock", "", "exec 3>held; flock 3", "lock (write) on /data/held"),
         ("orphan", "", "(sleep 600 &)", "has lost its parent"),
-        ("saved", "-A 1h -C c", "true", "it has checkpoints"),
+        ("saved", "-A 1h -C /tmp/c", "true", "its checkpoints are in no shared folder"),
         ("kept", "-j node1", "true", "runs only on node1"),
     ];
     for (name, options, tie, _) in jobs {
@@ -184,24 +184,90 @@ print(len(table[:].split()))";
     assert_eq!(as_user(&lab, "node1", script).ok(), "ready\n400000\n");
 }
 
-/// Begins to give the counter to node 2, whose restore stands still until the test ends or continues it. Returns the command, and the
-/// restore's PID.
-fn begin_handover(lab: &Lab) -> (systest::lab::Running, String) {
+#[test]
+fn a_job_keeps_its_checkpoints_through_its_homes() {
+    let Some(lab) = lab(3) else { return };
+    let script = "n=0; until [ -e end ]; do n=$((n + 1)); echo $n; [ -e make -a ! -e made ] && echo >made; sleep 0.02; done";
+    as_user(
+        &lab,
+        "node1",
+        &format!(
+            "mkdir job; cd job; mosrun --detach -J count -A 1h -N 5 -C /data/c -o ../log sh -c '{script}'"
+        ),
+    )
+    .ok();
+    await_counting(&lab, "node1");
+    as_user(
+        &lab,
+        "node1",
+        "mosctl checkpoint job:count; mosctl rehome job:count node2; mosctl rehome job:count node3",
+    )
+    .ok();
+    as_user(&lab, "node3", "touch job/make").ok();
+    lab.until("node3", "test -e /data/job/made");
+    as_user(&lab, "node3", "mosctl checkpoint job:count").ok();
+    assert_eq!(
+        as_user(&lab, "node1", "ls c | wc -l; cd c/*; ls *.json").ok(),
+        "1\n000001.json\n000002.json\n"
+    );
+    // The journal of the first checkpoint leads through both changes.
+    let from_first = "mosrun --detach -J again -o /dev/null -e said -R c/*/000001.json >/dev/null";
+    as_user(&lab, "node1", &format!("{from_first}; mosctl wait job:again; grep 'still runs' said")).ok();
+    as_user(&lab, "node3", "mosctl kill job:count; mosctl wait job:count; rm job/make").ok();
+    as_user(&lab, "node1", from_first).ok();
+    lab.until("node1", "test ! -e /data/job/made");
+    await_counting(&lab, "node1");
+    as_user(&lab, "node1", "touch job/end; mosctl wait job:again; seq $(wc -l <log) | cmp - log").ok();
+}
+
+const REHOME: &str = "mosctl rehome job:count node2";
+
+/// Has a command on node 1 begin to give a job to node 2. Returns the command when that has a `migckpt` which stands still before its first step.
+fn begin_handover(lab: &Lab, command: &str) -> Running {
     let stop = "#!/bin/sh\n[ $1 != restore ] || kill -STOP $$; exec /tmp/migckpt \"$@\"";
     let wrap = format!(
         "real=$(command -v migckpt); cp $real /tmp; echo '{stop}' >/tmp/stop; chmod 755 /tmp/stop; mount --bind /tmp/stop $real"
     );
     lab.sh("node2", &wrap).ok();
-    let asking = lab.start("node1", "mosctl rehome job:count node2");
-    (asking, lab.until("node2", "pgrep -r T -f 'migckpt restor[e]'").trim().into())
+    let asking = lab.start("node1", command);
+    lab.until("node2", "pgrep -r T -f 'migckpt restor[e]'");
+    asking
+}
+
+/// Goes on until the job is frozen, has been rebuilt as `program` on node 2, and is offered. Its `migckpt` there stands still then.
+pub fn begin_offer(lab: &Lab, command: &str, program: &str) -> Running {
+    let asking = begin_handover(lab, command);
+    // No offer is made before the watcher has answered.
+    lab.sh("node1", "pkill -STOP -f 'shepherd watche[r]'").ok();
+    lab.sh("node2", "pkill -CONT -f 'migckpt restor[e]'").ok();
+    lab.until("node2", &format!("pgrep -x {program}"));
+    lab.sh("node2", "pkill -STOP -x migckpt").ok();
+    lab.sh("node1", "pkill -CONT -f 'shepherd watche[r]'").ok();
+    lab.until("node1", "ls /data/.mos-rehome-*/offer");
+    asking
+}
+
+pub fn continue_restore(lab: &Lab) {
+    lab.sh("node2", "pkill -CONT -x migckpt").ok();
 }
 
 #[test]
-fn a_job_stays_if_its_new_home_dies() {
+fn a_job_runs_on_if_its_new_home_dies_before_the_freeze() {
     let Some(lab) = lab(2) else { return };
     start_counter(&lab);
-    let (asking, _) = begin_handover(&lab);
+    let asking = begin_handover(&lab, REHOME);
+    await_counting(&lab, "node1");
     lab.sh("node1", "mosctl kill job:count").fails(1, "it is changing its home");
+    lab.verb("kill", &["node2"]).ok();
+    asking.end().fails(4, "keeps its home");
+    end_counter(&lab, "node1");
+}
+
+#[test]
+fn a_job_stays_if_its_new_home_dies_before_it_takes_the_offer() {
+    let Some(lab) = lab(2) else { return };
+    start_counter(&lab);
+    let asking = begin_offer(&lab, REHOME, "cat");
     lab.verb("kill", &["node2"]).ok();
     asking.end().fails(4, "keeps its home");
     end_counter(&lab, "node1");
@@ -211,9 +277,9 @@ fn a_job_stays_if_its_new_home_dies() {
 fn a_job_goes_on_at_its_new_home_if_the_old_one_dies() {
     let Some(lab) = lab(2) else { return };
     start_counter(&lab);
-    let (_asking, restore) = begin_handover(&lab);
+    let _asking = begin_offer(&lab, REHOME, "cat");
     lab.verb("kill", &["node1"]).ok();
-    lab.sh("node2", &format!("kill -CONT {restore}")).ok();
+    continue_restore(&lab);
     await_counting(&lab, "node2");
     lab.sh("node2", "rm -r /data/.mos-rehome-*").ok();
     end_counter(&lab, "node2");
@@ -223,23 +289,48 @@ fn a_job_goes_on_at_its_new_home_if_the_old_one_dies() {
 fn one_copy_runs_if_the_old_homes_daemon_is_killed() {
     let Some(lab) = lab(2) else { return };
     start_counter(&lab);
-    let (_asking, restore) = begin_handover(&lab);
+    let _asking = begin_offer(&lab, REHOME, "cat");
     lab.verb("restart", &["--daemon", "node1"]).ok();
     await_counting(&lab, "node1");
-    lab.sh("node2", &format!("kill -CONT {restore}")).ok();
+    continue_restore(&lab);
     wait_until("the end of the restore", || lab.sh("node2", "pgrep -x migckpt").status == 1);
     lab.until("node1", "mosctl status");
     end_counter(&lab, "node1");
 }
 
 #[test]
-fn one_copy_runs_if_the_dump_is_killed() {
+fn one_copy_runs_if_the_old_end_is_killed() {
     let Some(lab) = lab(2) else { return };
     start_counter(&lab);
-    let (asking, restore) = begin_handover(&lab);
+    let asking = begin_offer(&lab, REHOME, "cat");
     lab.sh("node1", "pkill -KILL -x migckpt").ok();
-    lab.sh("node2", &format!("kill -CONT {restore}")).ok();
+    continue_restore(&lab);
     asking.end().ok();
-    lab.sh("node2", "rm -r /data/.mos-rehome-*").ok();
     end_counter(&lab, "node2");
+}
+
+#[test]
+fn a_signal_for_the_frozen_original_reaches_its_copy_once() {
+    let Some(lab) = lab(2) else { return };
+    let program = "$| = 1; $SIG{USR1} = sub { print qq(signal\\n) }; print qq(ready\\n); select undef, undef, undef, 0.02 until -e q(end)";
+    as_user(&lab, "node1", &format!("mosrun --detach -J count -o log perl -e '{program}'")).ok();
+    lab.until("node1", "grep ready /data/log");
+    let asking = begin_offer(&lab, REHOME, "perl");
+    as_user(&lab, "node1", "pkill -USR1 -x perl").ok();
+    continue_restore(&lab);
+    asking.end().ok();
+    lab.until("node1", "grep signal /data/log");
+    assert_eq!(as_user(&lab, "node1", "touch end; mosctl wait job:count; cat log").ok(), "ready\nsignal\n");
+}
+
+#[test]
+fn a_family_that_changes_its_memory_and_its_members_goes_to_and_fro() {
+    let Some(lab) = lab(2) else { return };
+    lab.put("family.py", include_str!("../../../programs/recovery/homes/family.py"));
+    as_user(&lab, "node1", "cp /srv/family.py .; mosrun --detach -J family -o log python3 family.py").ok();
+    lab.until("node1", "grep ready /data/log");
+    for to in ["node2", "node1", "node2"] {
+        as_user(&lab, "node1", &format!("mosctl rehome job:family {to}")).ok();
+    }
+    assert_eq!(as_user(&lab, "node1", "touch end; mosctl wait job:family; cat log").ok(), "ready\nright\n");
 }

@@ -7,6 +7,6 @@ mod cuts;
 mod daily_commands;
 mod fault_matrix;
 mod faults;
-mod homes;
+pub mod homes;
 mod instalments;
 mod rounds;

@@ -7,9 +7,10 @@ use std::fs;
 use std::process::Stdio;
 use systest::lab::{Ran, moslab, unique_name, wait_for, wait_until};
 
-const MEASURES: [&str; 22] = [
+const MEASURES: [&str; 23] = [
     "freeze", "total", "heaps", "revisit", "slowdown", "cpu", "memory", "start", "families", "large", "cc",
-    "python", "walks", "files", "shared", "link", "balancer", "faults", "shares", "make", "spread", "queue",
+    "python", "walks", "files", "rehome", "shared", "link", "balancer", "faults", "shares", "make", "spread",
+    "queue",
 ];
 
 #[test]

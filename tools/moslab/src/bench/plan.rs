@@ -21,6 +21,8 @@ pub enum Topic {
     Heaps,
     /// The second visit to the same node
     Revisit,
+    /// The freeze of a change of home, against that of a move
+    Rehome,
     /// How much slower a job is while its memory is copied
     Slowdown,
     /// CPU time of both ends
@@ -71,7 +73,7 @@ impl Topic {
             Topic::Link => Lab::SlowLink,
             Topic::Balancer | Topic::Faults => Lab::Three,
             Topic::Shares | Topic::Make | Topic::Spread => Lab::ThreeWithShares,
-            Topic::Shared => Lab::SharedFolder,
+            Topic::Shared | Topic::Rehome => Lab::SharedFolder,
             Topic::Queue => Lab::Queue,
             _ => Lab::Two,
         }

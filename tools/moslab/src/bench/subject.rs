@@ -13,7 +13,7 @@ use std::process::{Child, ExitStatus};
 use std::time::Duration;
 
 /// Time that a victim may take to fill its memory, to change some of it, or to check all of it.
-const PATIENCE: Duration = Duration::from_mins(2);
+pub const PATIENCE: Duration = Duration::from_mins(2);
 /// Interval at which a quiet victim wakes up, µs.
 const QUIET_TICK_US: u64 = 10_000;
 /// Interval at which a victim reads its clock, µs.
@@ -101,7 +101,8 @@ impl Spec {
         }
     }
 
-    fn command(&self, seed: u64) -> String {
+    /// The command line that starts such a victim.
+    pub fn command(&self, seed: u64) -> String {
         let Spec { memory, size_mib, dirty_mb_per_s, threads, .. } = self;
         if let Some((script, _)) = self.script() {
             return format!("python3 /srv/{script} {size_mib} {seed}");

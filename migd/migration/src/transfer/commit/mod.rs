@@ -33,6 +33,7 @@
 
 pub mod fencing;
 mod home;
+pub mod offer;
 #[cfg(test)]
 mod sim;
 mod source;

@@ -1,6 +1,8 @@
 //! A simulation of the three machines, with delays, cuts that heal or last, crashes and clocks that drift. A process
 //! that is lost starts again from a checkpoint. `COMMIT_SEEDS` is the number of runs that get every fault at every step.
 
+mod offer;
+
 use super::*;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;

@@ -130,6 +130,7 @@ pub struct PreCopy {
     guarded: BTreeMap<i32, [Vec<(u64, u64)>; 2]>,
     /// Memory that several of the processes share.
     shared: SharedSource,
+    follows_shared: bool,
     /// Objects of the image whose contents the target has since the last look.
     pub shared_ahead: BTreeSet<ObjectKey>,
     /// The target was told before the freeze that the processes stay those that were announced.
@@ -195,6 +196,7 @@ impl PreCopy {
             late: BTreeMap::new(),
             guarded: BTreeMap::new(),
             shared: SharedSource::default(),
+            follows_shared: true,
             shared_ahead: BTreeSet::new(),
             is_settled: false,
         }
@@ -273,6 +275,11 @@ impl PreCopy {
     /// Takes no last look at the other processes, so the target drops what it has of them.
     pub fn follow_only(&mut self, such: impl Fn(i32) -> bool) {
         self.sources.retain(|followed| such(followed.source.pid()));
+    }
+
+    /// Leaves memory that several processes share to the image.
+    pub fn leave_shared(&mut self) {
+        self.follows_shared = false;
     }
 
     /// Whether there is any memory to be sent before the freeze.
@@ -435,7 +442,7 @@ impl PreCopy {
             figures.pages += sent.round.pages() + sent.round.common_pages;
             figures.wire_bytes += sent.stats.wire_bytes;
         }
-        let shared = if is_whole { self.shared_round(out, attend)? } else { 0 };
+        let shared = if is_whole && self.follows_shared { self.shared_round(out, attend)? } else { 0 };
         (sent_pages, figures.pages) = (sent_pages + shared, figures.pages + shared);
         self.bytes += figures.pages * PAGE;
         let left = |(pid, all): &(i32, Vec<Untracked>)| {

@@ -7,6 +7,7 @@ mod faults;
 mod files;
 mod freeze;
 mod queue;
+mod rehome;
 mod revisit;
 mod shared;
 mod shares;
@@ -43,6 +44,7 @@ impl Session<'_> {
             Topic::Freeze => freeze::measure(self),
             Topic::Total => total::measure(self),
             Topic::Heaps => total::heaps(self),
+            Topic::Rehome => rehome::measure(self),
             Topic::Revisit => revisit::measure(self),
             Topic::Slowdown => slowdown::measure(self),
             Topic::Cpu => costs::cpu(self),

@@ -1,9 +1,10 @@
-//! Takes last checkpoints when the machine is about to shut down.
+//! Takes last checkpoints and gives jobs other homes when the machine is about to shut down.
 //!
 //! systemd ends the users' sessions, and so their jobs, side by side with this daemon. Only a delay lock of logind comes before
 //! that (org.freedesktop.login1(5)). systemd's own commands hold the lock and listen, so the daemon needs no D-Bus.
 
-use crate::{Daemon, checkpoints};
+use crate::node::switches;
+use crate::{Daemon, checkpoints, rehoming};
 use std::io;
 use std::process::Stdio;
 use std::sync::Arc;
@@ -11,10 +12,12 @@ use std::time::Duration;
 use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio::process::Command;
 
-/// How often it is looked whether any job has checkpoints.
+/// How often it is looked whether any job needs the lock.
 const LOOK_EVERY: Duration = Duration::from_secs(1);
 /// The pause before the lock is taken again: logind is missing, or a shutdown may have been called off.
 const AGAIN: Duration = Duration::from_mins(1);
+/// How long systemd may take to tell its state.
+const ASK_LIMIT: Duration = Duration::from_secs(10);
 /// The command that holds the lock, and prints a line when a shutdown begins or is called off. It ends with the daemon.
 const HOLDER: [&str; 13] = [
     "setpriv",
@@ -23,7 +26,7 @@ const HOLDER: [&str; 13] = [
     "--what=shutdown",
     "--mode=delay",
     "--who=migd",
-    "--why=Jobs get a last checkpoint",
+    "--why=Jobs get a last checkpoint or another home",
     "busctl",
     "--system",
     "--json=short",
@@ -32,10 +35,10 @@ const HOLDER: [&str; 13] = [
     "monitor",
 ];
 
-/// Holds the lock from the first job with checkpoints on, if systemd has started the daemon.
+/// Holds the lock from the first job with checkpoints on, or the first that may get another home, if systemd has started the daemon.
 pub async fn run(daemon: Arc<Daemon>) {
     while std::env::var_os("NOTIFY_SOCKET").is_some() {
-        if daemon.lock().jobs.checkpointed().is_empty() {
+        if !is_needed(&daemon) {
             tokio::time::sleep(LOOK_EVERY).await;
             continue;
         }
@@ -44,7 +47,24 @@ pub async fn run(daemon: Arc<Daemon>) {
         }
         tokio::time::sleep(AGAIN).await;
         daemon.takeovers.set_shutting_down(false);
+        switches::undo_unsaved_drain(&daemon);
     }
+}
+
+/// The jobs of the queue need no lock: they lie in the daemon's own unit, and it evacuates them when it is stopped.
+fn is_needed(daemon: &Daemon) -> bool {
+    let jobs = &daemon.lock().jobs;
+    let is_detached = |pid| jobs.job_of(pid).is_some_and(|job| job.spec.number.is_some());
+    !jobs.checkpointed().is_empty()
+        || !daemon.config.shared.is_empty() && jobs.all().any(|one| is_detached(one.kept.pid))
+}
+
+/// Whether the daemon is stopped because the machine shuts down, and not for a restart or an upgrade.
+pub async fn is_under_way() -> bool {
+    let mut command = Command::new("systemctl");
+    command.arg("is-system-running").env_remove("NOTIFY_SOCKET").stdin(Stdio::null()).kill_on_drop(true);
+    let told = tokio::time::timeout(ASK_LIMIT, command.output()).await;
+    told.is_ok_and(|told| told.is_ok_and(|told| told.stdout.trim_ascii() == b"stopping"))
 }
 
 async fn delay_one(daemon: &Arc<Daemon>) -> io::Result<()> {
@@ -59,6 +79,7 @@ async fn delay_one(daemon: &Arc<Daemon>) -> io::Result<()> {
             tracing::info!("the machine shuts down: jobs get a last checkpoint");
             daemon.takeovers.set_shutting_down(true);
             checkpoints::take_all(daemon).await;
+            rehoming::before_shutdown(daemon).await;
             return Ok(());
         }
     }

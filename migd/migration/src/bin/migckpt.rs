@@ -5,5 +5,5 @@
 use std::process::ExitCode;
 
 fn main() -> ExitCode {
-    checkpoint::cli::main()
+    checkpoint::cli::main(&migration::transfer::handover::CARRIER)
 }

@@ -1,0 +1,205 @@
+//! Runs that get another home (docs/internals/homes.md).
+//!
+//! The server chooses the node, writes that down, and has that node's launcher expect the run under a serial of its own. The old
+//! launcher only sees its processes end, so it is the new one's word that tells whether the task goes on.
+
+use super::Server;
+use super::disk::Then;
+use super::runs::Run;
+use crate::link::{Cause, End, Held, Order, Part, RunOrder, Serial};
+use loadsched::queue::{Amount, Share};
+use queue_api::{Exit, Sum};
+
+/// The home that a run is about to get.
+pub struct NextHome {
+    pub serial: Serial,
+    pub node: usize,
+    has_arrived: bool,
+    /// The end that its launcher has told.
+    end: Option<End>,
+    /// The orders for whichever launcher keeps the run.
+    pub deferred: Vec<RunOrder>,
+}
+
+impl Run {
+    /// Reserves the run's share on a node that is to be its home.
+    pub(super) fn head_for(&mut self, serial: Serial, node: usize) {
+        self.shares.push(Share { node, ..self.shares[0] });
+        self.next = Some(NextHome { serial, node, has_arrived: false, end: None, deferred: Vec::new() });
+        self.is_moving = true;
+    }
+}
+
+impl Server {
+    /// Answers a launcher that wants to be rid of a run. It asks again if the run is busy.
+    pub(super) fn find_home(&mut self, serial: Serial, refusers: &[String]) {
+        let Some(run) = self.runs.get(&serial).filter(|run| !run.is_moving && !run.is_ending) else { return };
+        let home = run.parts[0].0;
+        self.refresh_allowed(run.job);
+        match self.choose_home(&self.runs[&serial], refusers) {
+            Err(why) => self.nodes[home].send(Order::Run(serial, RunOrder::Rehome(Err(why.into())))),
+            Ok(node) => {
+                self.next_serial += 1;
+                let (next, name) = (self.next_serial, self.nodes[node].name.clone());
+                self.runs.entry(serial).and_modify(|run| run.head_for(next, node));
+                self.change_task(serial, |task| (task.next_home, task.offered) = (Some(name), next));
+                self.disk.then(Then::Expect(serial, next));
+                self.disk.hurry();
+            }
+        }
+    }
+
+    /// The node whose CPUs would be least reserved with the run. They may all be reserved already: a slow job is better than none.
+    fn choose_home(&self, run: &Run, refusers: &[String]) -> Result<usize, &'static str> {
+        let job = self.jobs.get(run.job).ok_or("it has ended")?;
+        let ([share], resources) = (&run.shares[..], &job.record.spec.resources) else {
+            return Err("it runs on several nodes");
+        };
+        let ties = [
+            (job.record.is_allocation, "it runs in the foreground"),
+            (!job.record.is_shared, "its folder or its output is in no shared folder"),
+            (!resources.counted.is_empty(), "it has devices"),
+        ];
+        ties.into_iter().try_for_each(|(holds, why)| if holds { Err(why) } else { Ok(()) })?;
+        let (nodes, mut held) = (self.nodes.view(), self.reserved());
+        held[share.node] -= share.amount;
+        let is_exclusive =
+            |run: &&Run| self.jobs.get(run.job).is_some_and(|job| job.record.spec.resources.exclusive);
+        let closed = self.runs.values().filter(is_exclusive).flat_map(|run| &run.shares);
+        let closed = Vec::from_iter(closed.map(|share| share.node).chain([run.parts[0].0]));
+        let takes_it = |at: &usize| {
+            let (node, held) = (&nodes[*at], held[*at]);
+            let room = node.total - node.outside - Amount { cpus: 0, ..held };
+            node.is_open
+                && job.allowed.1.get(*at) == Some(&true)
+                && !closed.contains(at)
+                && !refusers.contains(&self.nodes[*at].name)
+                && share.amount.fits(&room)
+                && !(resources.exclusive && held.cpus > 0)
+        };
+        let load =
+            |at: &usize| f64::from(held[*at].cpus + share.amount.cpus) / f64::from(nodes[*at].total.cpus);
+        let best = (0..nodes.len()).filter(takes_it).min_by(|one, other| load(one).total_cmp(&load(other)));
+        best.ok_or("no other node on which it may run is open and has the memory for it")
+    }
+
+    /// Tells both launchers of the next home, which is on disk now.
+    pub(super) fn announce_home(&mut self, serial: Serial, next: Serial) -> Option<()> {
+        let run = self.runs.get(&serial)?;
+        let node = run.next.as_ref().filter(|own| own.serial == next)?.node;
+        if run.parts[0].1.is_some() {
+            return self.stay(serial, next);
+        }
+        let task = self.jobs.get(run.job)?.live.get(&run.index)?;
+        let name = self.nodes[node].name.clone();
+        let shares = vec![queue_api::Share { node: name.clone(), ..task.shares.first()?.clone() }];
+        let placement = self.placement(&self.jobs.get(run.job)?.record, run.index, task, shares, &name);
+        let part = Part { serial: next, placement, share: 0, limit_ms: run.limit_ms, resumes: false };
+        let (id, home) = (run.job, run.parts[0].0);
+        self.send_work(node, id);
+        self.nodes[node].send(Order::Expect(Box::new(part)));
+        self.nodes[home].send(Order::Run(serial, RunOrder::Rehome(Ok((name, next)))));
+        Some(())
+    }
+
+    /// Takes in what the launcher of a next home tells. Returns whether any run is expected under this serial.
+    pub(super) fn hear_next_home(&mut self, next: Serial, has_arrived: bool, end: Option<End>) -> bool {
+        let mut all = self.runs.values_mut().filter_map(|run| Some((run.serial, run.next.as_mut()?)));
+        let Some((serial, home)) = all.find(|(_, home)| home.serial == next) else { return false };
+        (home.has_arrived, home.end) = (home.has_arrived || has_arrived, home.end.take().or(end));
+        self.settle_home(serial);
+        true
+    }
+
+    /// Loses the runs that a node was to expect, and that its launcher does not hold.
+    pub(super) fn lose_next_homes(&mut self, node: usize, held: &[Held]) {
+        let there = self.runs.values().filter_map(|run| run.next.as_ref()).filter(|next| next.node == node);
+        let missing =
+            there.map(|next| next.serial).filter(|next| held.iter().all(|one| one.part.serial != *next));
+        for next in Vec::from_iter(missing) {
+            let note = Some(format!("it was lost with {}", self.nodes[node].name));
+            self.hear_next_home(next, false, Some(End { cause: Cause::Lost, note, ..End::default() }));
+        }
+    }
+
+    /// Decides where a run goes on, as soon as its two launchers have told enough.
+    pub(super) fn settle_home(&mut self, serial: Serial) -> Option<()> {
+        let run = self.runs.get_mut(&serial)?;
+        let next = run.next.as_ref()?;
+        match (&mut run.parts[0].1, next.has_arrived, &next.end) {
+            (Some(_), true, _) => self.go_on_there(serial),
+            (Some(_), false, None) => {
+                self.nodes[next.node].send(Order::Run(next.serial, RunOrder::CallOff));
+                None
+            }
+            (left, false, Some(end)) => {
+                // The originals are killed when their copies run, and the lost node may have had those.
+                let was_killed =
+                    |left: &&mut End| matches!(left.exit, Some(Exit::Signal(9) | Exit::Code(137)));
+                if let Some(left) = left.as_mut().filter(was_killed).filter(|_| end.cause == Cause::Lost) {
+                    (left.cause, left.exit, left.note) = (Cause::Lost, None, end.note.clone());
+                }
+                let next = next.serial;
+                self.stay(serial, next)
+            }
+            (None, ..) => None,
+        }
+    }
+
+    /// Leaves a run at its home, unless another change than that to `next` is under way.
+    pub(super) fn stay(&mut self, serial: Serial, next: Serial) -> Option<()> {
+        let run = self.runs.get_mut(&serial)?;
+        let next = run.next.take_if(|own| own.serial == next)?;
+        run.shares.truncate(1);
+        let (home, end) = (run.parts[0].0, run.parts[0].1.take());
+        self.nodes[next.node].send(Order::Run(next.serial, RunOrder::Stop { at_once: true }));
+        self.disk.then(Then::Forget(next.node, next.serial));
+        self.change_task(serial, |task| task.next_home = None);
+        self.keep_at(serial, home, next.deferred, end)
+    }
+
+    fn go_on_there(&mut self, serial: Serial) -> Option<()> {
+        let mut run = self.runs.remove(&serial)?;
+        let (next, (home, left)) = (run.next.take()?, run.parts.pop()?);
+        let (left, name, id) = (left?, self.nodes[next.node].name.clone(), run.job);
+        run.shares.remove(0);
+        (run.serial, run.parts) = (next.serial, vec![(next.node, None)]);
+        self.runs.insert(next.serial, run);
+        self.change_task(next.serial, |task| {
+            (task.serial, task.next_home, task.shares[0].node) = (next.serial, None, name.clone());
+            (task.home, task.cpu_ms) = (name, task.cpu_ms + left.cpu_ms);
+            task.peak_bytes = task.peak_bytes.max(left.peak_bytes);
+        });
+        let record = &self.jobs.get(id)?.record;
+        let (user, account) = (record.owner.name.clone(), record.spec.account.clone());
+        let (cpu_ms, peak_bytes) = (left.cpu_ms, left.peak_bytes);
+        let sum = Sum { user, account, tasks: 0, reserved_cpu_ms: 0, cpu_ms, peak_bytes };
+        self.disk.batch.add_usage(self.now_ms, record.owner.uid, sum);
+        self.disk.then(Then::Forget(home, serial));
+        self.disk.hurry();
+        self.keep_at(next.serial, next.node, next.deferred, next.end)
+    }
+
+    /// Gives the launcher that keeps a run the orders that have waited, or takes the end that it has told.
+    fn keep_at(
+        &mut self,
+        serial: Serial,
+        node: usize,
+        deferred: Vec<RunOrder>,
+        end: Option<End>,
+    ) -> Option<()> {
+        let run = self.runs.get_mut(&serial)?;
+        run.is_moving = false;
+        if let Some(end) = end {
+            self.end_part(serial, node, end);
+            return Some(());
+        }
+        // An earlier server may have had these two.
+        let task = self.jobs.get(run.job)?.live.get(&run.index)?;
+        let stop =
+            (task.cancelled_by.is_some() || task.is_requeued).then_some(RunOrder::Stop { at_once: false });
+        let orders = deferred.into_iter().chain([RunOrder::Limit(run.limit_ms)]).chain(stop);
+        orders.for_each(|order| run.order(&self.nodes, &order));
+        Some(())
+    }
+}
