@@ -332,7 +332,7 @@ fn kernel_states() {
                   libc.prctl(38, 1, 0, 0, 0)\n\
                   assert libc.prctl(22, 2, ctypes.byref(Program(1, ctypes.addressof(allow))), 0, 0) == 0";
     can_be_saved(filter);
-    refused(filter, "a seccomp filter of its own");
+    goes_along(filter);
     let found = texts_of_zombie();
     only(&found, "a zombie");
     // Process 2 is a kernel thread wherever this is the first PID namespace.
@@ -356,7 +356,8 @@ fn texts_of_zombie() -> Vec<String> {
 #[test]
 fn namespaces() {
     let victim = unshared(&["--net", "--uts"]);
-    let found = texts(victim.pid(), Rules::Homed);
+    assert_eq!(texts(victim.pid(), Rules::Homed), Vec::<String>::new());
+    let found = texts(victim.pid(), Rules::Standalone);
     assert!(found.len() == 2 && found.iter().all(|text| text.starts_with("namespace: ")), "{found:?}");
 }
 

@@ -6,6 +6,7 @@ pub mod bpf;
 mod descriptors;
 mod files;
 mod memory;
+pub mod namespaces;
 mod network;
 pub mod proc;
 mod processes;

@@ -5,6 +5,7 @@ use crate::image::ProcessImage;
 use crate::inspect::tree;
 use crate::patches::stub;
 use crate::tracee::TraceeError;
+use linux::namespaces::inner_id;
 use serde::{Deserialize, Serialize};
 use std::os::unix::fs::FileExt;
 
@@ -34,7 +35,7 @@ impl Deputy {
         let mut scratch = guest.name.clone();
         scratch.resize(NAME, 0);
         let mut calls = Vec::new();
-        if guest.sid == self.pid {
+        if guest.sid == self.inner_pid {
             calls.push((libc::SYS_setsid, [0; 6]));
         } else if guest.pgid > 0 {
             calls.push((libc::SYS_setpgid, [0, guest.pgid as u64, 0, 0, 0, 0]));
@@ -64,11 +65,11 @@ impl Deputy {
     /// zombies. The home-coming makes those anew that the guest has not waited for ([`super::children::leave_zombies`]).
     /// That is impossible while a group or session has the number, so those for which `is_leader` holds stay.
     pub fn reap(&mut self, image: &ProcessImage, is_leader: impl Fn(i32) -> bool) -> Result<(), TraceeError> {
-        let is_new = |&child: &i32| {
-            !tree::lives(child) && image.zombies.iter().all(|zombie| zombie.pid != child) && !is_leader(child)
-        };
+        let ended =
+            tree::children(self.pid).into_iter().filter(|&child| !tree::lives(child) && !is_leader(child));
+        let is_new = |&child: &i32| image.zombies.iter().all(|zombie| zombie.pid != child);
         let wait =
             |child: i32| (libc::SYS_wait4, [child as u64, 0, (libc::WNOHANG | libc::__WALL) as u64, 0, 0, 0]);
-        self.make_calls(tree::children(self.pid).into_iter().filter(is_new).map(wait).collect(), &[])
+        self.make_calls(ended.filter_map(inner_id).filter(is_new).map(wait).collect(), &[])
     }
 }

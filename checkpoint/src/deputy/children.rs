@@ -1,14 +1,12 @@
 //! Deputies of processes that were born away from home. Each is made by the deputy of its parent, under the PID that the
-//! process has there, which is free at home.
+//! process has there, which is free at home. All numbers are those of the deputies' own PID namespace.
 
 use crate::image::ZombieImage;
 use crate::inspect::tree;
 use crate::restore::{RestoreError, finish_off};
 use crate::tracee::{Call, NewChild, Tracee, TraceeError};
-use linux::next_pid;
-use linux::proc::status::Status;
+use linux::namespaces::{PidNamespace, inner_group, inner_id, inner_session};
 use nix::errno::Errno;
-use nix::unistd::{Pid, getpgid, getsid};
 
 /// Makes a child of a frozen deputy. The child stands in the same stub, and has copies of its parent's descriptors.
 pub fn fork_child(parent: &mut Tracee, pid: i32, exit_signal: i32) -> Result<Tracee, RestoreError> {
@@ -17,16 +15,15 @@ pub fn fork_child(parent: &mut Tracee, pid: i32, exit_signal: i32) -> Result<Tra
 
 /// Like [`fork_child`], with flags.
 pub(super) fn fork_child_as(parent: &mut Tracee, child: NewChild) -> Result<Tracee, RestoreError> {
-    let is_in_our_namespace = |pid| Status::read(pid).is_ok_and(|status| status.numbers("NSpid").len() <= 1);
     let pid = child.pid;
     match parent.make_child(0, child) {
         // As with threads, an ordinary user's process may not choose a PID. The next one is chosen from outside.
-        Err(TraceeError::Inside { errno: Errno::EPERM, .. }) if is_in_our_namespace(parent.pid()) => {}
+        Err(TraceeError::Inside { errno: Errno::EPERM, .. }) => {}
         made => return Ok(made?),
     }
     let made = parent.retry_for_pid(pid, |parent| -> Result<_, RestoreError> {
         let made = parent.make_child(0, NewChild { pid: 0, ..child })?;
-        let got = made.pid();
+        let got = made.inner_pid();
         if got == pid {
             return Ok(Some(made));
         }
@@ -46,11 +43,11 @@ pub fn fork_orphan(
     session: i32,
     exit_signal: i32,
 ) -> Result<(Tracee, i32), RestoreError> {
-    let is_lost = session > 1 && session != pid && !next_pid::is_in_use(session);
+    let is_lost = session > 1 && session != pid && !PidNamespace::of(relative.pid()).is_in_use(session);
     let leader = is_lost.then(|| fork_child(relative, session, 0).ok()).flatten();
     let any = NewChild { pid: 0, flags: 0, exit_signal: 0 };
     let mut between = leader.map_or_else(|| relative.make_child(0, any), Ok)?;
-    let passing = between.pid();
+    let passing = between.inner_pid();
     if passing == session {
         relate(&mut between, session, session);
     }
@@ -74,7 +71,7 @@ pub fn fork_orphan(
 pub(super) fn fork_child_passing(relative: &mut Tracee) -> Result<Tracee, RestoreError> {
     let sharing = NewChild { pid: 0, flags: libc::CLONE_VM as u64, exit_signal: 0 };
     let mut between = relative.make_child(0, sharing)?;
-    let passing = between.pid();
+    let passing = between.inner_pid();
     let born = between.end_with_tracer().and_then(|()| between.make_child(0, sharing));
     finish_off(between, 0)?;
     forget(relative, passing)?;
@@ -83,7 +80,7 @@ pub(super) fn fork_child_passing(relative: &mut Tracee) -> Result<Tracee, Restor
 
 /// Leaves the children that have ended and that the process has not waited for, as far as they are not there.
 pub fn leave_zombies(parent: &mut Tracee, zombies: &[ZombieImage]) -> Result<(), RestoreError> {
-    let there = tree::children(parent.pid());
+    let there: Vec<i32> = tree::children(parent.pid()).into_iter().filter_map(inner_id).collect();
     for zombie in zombies.iter().filter(|zombie| !there.contains(&zombie.pid)) {
         let mut child = fork_child(parent, zombie.pid, zombie.exit_signal)?;
         relate(&mut child, zombie.pgid, zombie.sid);
@@ -94,7 +91,7 @@ pub fn leave_zombies(parent: &mut Tracee, zombies: &[ZombieImage]) -> Result<(),
 
 /// Ends a process that was made for nothing. Its parent never had it.
 pub fn unmake(parent: &mut Tracee, child: Tracee) -> Result<(), RestoreError> {
-    let pid = child.process();
+    let pid = child.inner_pid();
     // Both may have been filled: the child then has threads, and the parent no stub.
     child.end()?;
     parent.install_stub(&[])?;
@@ -104,11 +101,9 @@ pub fn unmake(parent: &mut Tracee, child: Tracee) -> Result<(), RestoreError> {
 /// Puts a process into the session and the group that it has away from home. What cannot be right shows in ps only.
 pub fn relate(tracee: &mut Tracee, pgid: i32, sid: i32) {
     let pid = tracee.pid();
-    let own = Some(Pid::from_raw(pid));
-    let is = |found: nix::Result<Pid>, wanted: i32| found.is_ok_and(|found| found.as_raw() == wanted);
-    let call = match sid == pid {
-        true if !is(getsid(own), sid) => (libc::SYS_setsid, [0; 6]),
-        _ if !is(getpgid(own), pgid) && pgid > 0 => (libc::SYS_setpgid, [0, pgid as u64, 0, 0, 0, 0]),
+    let call = match sid == tracee.inner_pid() {
+        true if inner_session(pid) != Some(sid) => (libc::SYS_setsid, [0; 6]),
+        _ if inner_group(pid) != Some(pgid) && pgid > 0 => (libc::SYS_setpgid, [0, pgid as u64, 0, 0, 0, 0]),
         _ => return,
     };
     if let Err(error) = tracee.must(0, "joining its group", call.0, call.1) {

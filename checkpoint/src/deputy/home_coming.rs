@@ -5,6 +5,7 @@ use crate::image::ProcessImage;
 use crate::inspect::tree::has_ended;
 use crate::patches::stub;
 use crate::tracee::{Call, Tracee, TraceeError};
+use linux::namespaces::inner_id;
 use linux::proc::status::Status;
 use linux::ptrace::SIGINFO_LEN;
 use linux::rlimit;
@@ -32,13 +33,14 @@ pub fn raise_own_limits(tracee: &mut Tracee) -> Result<(), TraceeError> {
 /// Gives the deputy just the threads that its guest has. Other threads end, and new ones are made under the TIDs that
 /// they got on the host node.
 pub fn reconcile_threads(tracee: &mut Tracee, wanted: &[i32]) -> Result<(), TraceeError> {
-    for i in (1..tracee.thread_count()).rev() {
-        if !wanted.contains(&tracee.tid(i)) {
+    let there = tracee.inner_tids();
+    for i in (1..there.len()).rev() {
+        if !wanted.contains(&there[i]) {
             tracee.end_thread(i)?;
         }
     }
     for &tid in wanted {
-        if tracee.index_of(tid).is_none() && tracee.add_thread(tid, true).is_err() {
+        if !there.contains(&tid) && tracee.add_thread(tid, true).is_err() {
             retry_for_pid(tracee, tid)?;
         }
     }
@@ -68,7 +70,7 @@ pub fn drop_settings(
 
 fn retry_for_pid(tracee: &mut Tracee, tid: i32) -> Result<(), TraceeError> {
     let made = tracee.retry_for_pid(tid, |tracee| match tracee.add_thread(tid, false)? {
-        i if tracee.tid(i) == tid => Ok(Some(())),
+        i if inner_id(tracee.tid(i)) == Some(tid) => Ok(Some(())),
         i => tracee.end_thread(i).map(|()| None),
     })?;
     made.ok_or(TraceeError::Unfit {
@@ -97,13 +99,15 @@ impl Deputy {
         self.tids[1..].iter().take(limit).copied().filter(|&tid| has_pending(tid, "SigPnd")).collect()
     }
 
-    /// Takes the signals that are pending on those threads, each as TID and siginfo, oldest first for each thread.
+    /// Takes the signals that are pending on those threads, oldest first for each thread. Each comes with the TID by
+    /// which its thread knows itself.
     pub fn thread_signals(self, tids: &[i32]) -> Result<(Tracee, Vec<(i32, SigInfo)>), TraceeError> {
         let (mut tracee, caught) = self.freeze()?;
-        let pid = tracee.pid();
+        let pid = tracee.inner_pid();
         let mut out: Vec<(i32, SigInfo)> = caught.into_iter().map(|info| (pid, info)).collect();
         for &tid in tids {
             let Some(i) = tracee.index_of(tid) else { continue };
+            let tid = inner_id(tid).unwrap_or(tid);
             out.extend(drain(&mut tracee, i)?.into_iter().map(|info| (tid, info)));
         }
         Ok((tracee, out))
@@ -114,9 +118,9 @@ impl Deputy {
 /// the parent has not waited for them there.
 pub fn reap_ended_children(tracee: &mut Tracee, unknown: &[i32]) -> Result<(), TraceeError> {
     let children = crate::inspect::tree::children(tracee.pid());
-    for child in children.into_iter().filter(|child| !unknown.contains(child)) {
-        let ended = Status::read(child).is_ok_and(|status| has_ended(child, &status));
-        if ended {
+    for child in children {
+        let ended = Status::read(child).ok().filter(|status| has_ended(child, status));
+        if let Some(child) = ended.and_then(|status| status.inner_id()).filter(|it| !unknown.contains(it)) {
             let flags = (libc::WNOHANG | libc::__WALL) as u64;
             // ECHILD means that the child is gone by itself.
             tracee.syscall(0, libc::SYS_wait4, [child as u64, 0, flags, 0, 0, 0])?;

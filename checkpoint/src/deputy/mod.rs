@@ -68,6 +68,7 @@ pub enum DeputyEvent {
 /// A parked process, its leader traced by this OS thread.
 pub struct Deputy {
     pid: i32,
+    inner_pid: i32,
     tids: Vec<i32>,
     stub: u64,
     mem: std::fs::File,
@@ -116,6 +117,11 @@ impl Deputy {
     /// PID of the deputy.
     pub fn pid(&self) -> i32 {
         self.pid
+    }
+
+    /// The PID by which the deputy knows itself, and which its guest has.
+    pub fn inner_pid(&self) -> i32 {
+        self.inner_pid
     }
 
     /// The next event, if there is one. This never blocks. A SIGCHLD tells that there may be an event.

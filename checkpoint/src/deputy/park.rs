@@ -95,10 +95,10 @@ impl Deputy {
         tracee.apply_settings()?;
         tracee.stop_before_end()?;
         tracee.deliver_unsaved_stop();
-        let tids = tracee.into_tids();
-
+        let (inner_pid, tids) = (tracee.inner_pid(), tracee.into_tids());
         let deputy = Deputy {
             pid,
+            inner_pid,
             tids,
             stub,
             mem,

@@ -57,7 +57,7 @@ pub fn can_execute(deputy: &mut Tracee, program: &[u8]) -> bool {
 fn check(deputy: &mut Tracee, program: &[u8]) -> Result<(), TraceeError> {
     let mut child =
         deputy.make_child(0, NewChild { pid: 0, flags: libc::CLONE_VM as u64, exit_signal: 0 })?;
-    let (pid, mut executed) = (child.pid(), child.end_with_tracer());
+    let (pid, mut executed) = (child.inner_pid(), child.end_with_tracer());
     if executed.is_ok() {
         (child, executed) = child.execute_as(program, b"");
     }
@@ -76,7 +76,8 @@ pub fn execute(
 ) -> Result<Tracee, TraceeError> {
     let pid = tracee.pid();
     set_cloexec(&mut tracee, &proc::fds(pid).into_iter().map(|fd| (fd, false)).collect::<Vec<_>>())?;
-    reconcile_threads(&mut tracee, &[pid])?;
+    let leader = tracee.inner_pid();
+    reconcile_threads(&mut tracee, &[leader])?;
     let before = rights::of(pid)?;
     // Until it is parked, it would run the program if its tracer died.
     tracee.end_with_tracer()?;

@@ -11,7 +11,7 @@ use crate::restore::RestoreError;
 use crate::tracee::{Call, NewChild, Tracee, TraceeError};
 use linux::fd::{pidfd_getfd, pidfd_open};
 use linux::kcmp::{self, Shared};
-use linux::proc::status::{Stat, Status};
+use linux::proc::status::Stat;
 use linux::{proc, sched};
 use nix::errno::Errno;
 use nix::fcntl::{OFlag, open};
@@ -56,7 +56,7 @@ impl Fork {
         let exit_signal = Stat::read(pid).ok().and_then(|stat| stat.number(EXIT_SIGNAL));
         let exit_signal = exit_signal.ok_or(TraceeError::Died { tid: pid })? as i32;
         let tracee = parent.make_child(0, NewChild { pid: 0, flags: 0, exit_signal })?;
-        let mut fork = Fork { inner: inner_pid(&tracee)?, tracee };
+        let mut fork = Fork { inner: tracee.inner_pid(), tracee };
         match fork.become_like(old) {
             Ok(()) => Ok(fork),
             Err(error) => fork.end(parent).map_err(RestoreError::from).and(Err(error)),
@@ -107,7 +107,7 @@ impl Fork {
         mut old: Tracee,
         caught: &mut Vec<SigInfo>,
     ) -> Result<Tracee, TraceeError> {
-        let pid = inner_pid(&old)?;
+        let pid = old.inner_pid();
         caught.extend(drain_pending(&mut old)?);
         Fork { tracee: old, inner: pid }.end(parent)?;
         let flags = (libc::CLONE_PARENT | libc::CLONE_VM | libc::CLONE_FILES) as u64;
@@ -118,8 +118,8 @@ impl Fork {
         }
         let made = self.tracee.retry_for_pid(pid, |fork| {
             match fork.make_child(0, NewChild { pid: 0, flags, exit_signal: 0 })? {
-                made if made.pid() == pid => Ok(Some(made)),
-                other => Fork { inner: other.pid(), tracee: other }.end(parent).map(|()| None),
+                made if made.inner_pid() == pid => Ok(Some(made)),
+                other => Fork { inner: other.inner_pid(), tracee: other }.end(parent).map(|()| None),
             }
         })?;
         made.ok_or(TraceeError::Unfit { pid, what: "another task has taken its PID" })
@@ -133,11 +133,6 @@ impl Fork {
 
 fn require(holds: bool, otherwise: &str) -> Result<(), RestoreError> {
     if holds { Ok(()) } else { Err(RestoreError::Unfit(otherwise.into())) }
-}
-
-fn inner_pid(tracee: &Tracee) -> Result<i32, TraceeError> {
-    let tid = tracee.pid();
-    Status::read(tid).ok().and_then(|status| status.inner_id()).ok_or(TraceeError::Died { tid })
 }
 
 fn files_of(pid: i32) -> Result<Vec<(i32, OwnedFd)>, Errno> {

@@ -23,10 +23,10 @@ pub fn not_taken<'a>(mut pending: Vec<SigInfo>, taken: impl Iterator<Item = &'a 
 /// Drops the pending signals that the image has from a process that is parked, and the signals of its timers, which go
 /// off in the guest. Signals that came later stay, for the guest to get.
 pub(super) fn forget_taken(tracee: &mut Tracee, image: &ProcessImage) -> Result<(), TraceeError> {
-    let leader = tracee.pid();
+    let tids = tracee.inner_tids();
+    let leader = tids[0];
     // The leader comes first, as the other threads also take signals that are pending on the whole process.
-    for i in 0..tracee.thread_count() {
-        let tid = tracee.tid(i);
+    for (i, tid) in tids.into_iter().enumerate() {
         let of_thread = image.threads.iter().filter(|thread| thread.tid == tid).flat_map(|it| &it.pending);
         let of_process = image.signals.pending.iter().filter(|_| tid == leader);
         let later = not_taken(drain(tracee, i)?, of_thread.chain(of_process).map(Vec::as_slice));

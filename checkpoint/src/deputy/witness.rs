@@ -53,6 +53,11 @@ impl Witness {
         self.parked.pid
     }
 
+    /// The PID by which its group knows the witness.
+    pub fn inner_pid(&self) -> i32 {
+        self.parked.inner_pid
+    }
+
     /// Takes in what the witness has reported so far. This never blocks.
     pub fn listen(&mut self) {
         while !self.is_dead && self.seen.len() < MOST_SIGNALS {

@@ -172,14 +172,15 @@ fn read_state_of(
     let fs = read_fs(pid, &status)?;
     read_unshared(&inside, &fs, &seen, &mut threads)?;
     let traits = inside.traits_of_memory(&mm.vmas, &status, of_system)?;
+    let innermost = |key| status.numbers(key).last().map(|&number| u64::from(number));
     let (actions, limits) = (inside.process.actions, inside.process.limits);
     let number = |n| stat.number(n).ok_or(DumpError::Strange { what: "stat", pid });
     let mut image = ProcessImage {
         pid: status.inner_id().unwrap_or(pid),
         ppid: 0,
         zombies: Vec::new(),
-        pgid: number(5)? as i32,
-        sid: number(6)? as i32,
+        pgid: innermost("NSpgid").map_or_else(|| number(5), Ok)? as i32,
+        sid: innermost("NSsid").map_or_else(|| number(6), Ok)? as i32,
         exit_signal: number(38)? as i32,
         parent_tid: 0,
         mm,

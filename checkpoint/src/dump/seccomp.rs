@@ -41,6 +41,5 @@ fn of_thread(tid: i32, image: &mut SeccompImage) -> Result<Vec<u32>, DumpError> 
         });
         found.push(at as u32);
     }
-    found.reverse();
     Ok(found)
 }

@@ -21,6 +21,7 @@ use crate::inspect::{self, Blocker, Rules, owners, relations, shares, tree, watc
 use crate::tracee::{Tracee, TraceeError};
 use linux::bpf::threads::{self, Thread};
 use linux::kcmp::Descriptions;
+use linux::namespaces::{inner_group, inner_session};
 use linux::proc;
 use linux::proc::status::{Stat, Status};
 use std::collections::{BTreeMap, BTreeSet};
@@ -431,12 +432,12 @@ fn ends_soon(pid: i32) -> bool {
 fn zombie(pid: i32, parent_tid: i32) -> Option<ZombieImage> {
     let stat = Stat::read(pid).ok()?;
     let number = |n| stat.number(n).map(|number| number as i32);
-    // proc_pid_stat(5): pgrp, session, exit_code, exit_signal.
+    // proc_pid_stat(5): exit_code, exit_signal.
     let inside = |id: i32| Some(Status::read(id).ok()?.inner_id().unwrap_or(id));
     Some(ZombieImage {
         pid: inside(pid)?,
-        pgid: number(5)?,
-        sid: number(6)?,
+        pgid: inner_group(pid)?,
+        sid: inner_session(pid)?,
         status: number(52)?,
         exit_signal: number(38)?,
         parent_tid: inside(parent_tid).unwrap_or(0),

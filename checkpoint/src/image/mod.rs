@@ -86,16 +86,6 @@ pub struct ProcessImage {
     pub supplement: SupplementImage,
 }
 
-impl ProcessImage {
-    /// Removes the system-call filters. A guest's filters come from its host, not from the guest.
-    pub fn forget_filters(&mut self) {
-        self.seccomp = SeccompImage::default();
-        for thread in &mut self.threads {
-            (thread.seccomp_mode, thread.seccomp_filters) = (0, Vec::new());
-        }
-    }
-}
-
 /// A child that has ended and that its parent has not waited for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ZombieImage {

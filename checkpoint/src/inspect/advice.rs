@@ -28,7 +28,7 @@ fn for_move(kind: &str) -> &'static str {
             "move the process that started both, if another one shares the memory; \
                       `migckpt dump --tree` saves kinds of memory that do not move"
         }
-        "namespace" => "start the job outside of the container or chroot",
+        "namespace" => "start the job in a way that can move: see docs/containers.md",
         "core" => {
             "start it after `ulimit -c 0`, or give all nodes the same plain name as kernel.core_pattern"
         }

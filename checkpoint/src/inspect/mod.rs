@@ -18,7 +18,7 @@ pub use descriptors::{
 };
 pub use memory::{mapped_files, mappings, objects, semaphores};
 pub(crate) use processes::parallel;
-pub use processes::{family, limits, owners, process_settings, relations, shares, tree};
+pub use processes::{family, filters, limits, owners, process_settings, relations, shares, tree};
 
 use crate::image::{FileKind, FilesImage, LockKind, OpenFile, ProcessImage, Vma};
 use linux::bpf::threads;
@@ -305,7 +305,7 @@ fn inspect_prepared(
     nameless::blockers(live_tid, family, &files, rules, &mut blockers);
     if rules == Rules::Homed {
         mapped_files::blockers(live_tid, family, &carried, &mut blockers);
-        blockers.extend(proc_files::blockers(&files, pid));
+        blockers.extend(proc_files::blockers(&files, status.inner_id().unwrap_or(pid)));
         blockers.extend(urings::lack_of_room(live_tid, &files));
     }
     if rules == Rules::Standalone {

@@ -309,6 +309,17 @@ impl<'a> Rebuild<'a> {
         Ok(())
     }
 
+    /// Has a guest's task enter this user namespace, with its ids. It must have only one thread.
+    pub fn enter_users(&mut self, namespace: std::os::fd::BorrowedFd<'_>) -> Result<(), RestoreError> {
+        if self.options.exe && matches!(self.filled.program, Program::Named) {
+            // Only root can open a program that has lost its name.
+            let mm = &self.image.mm;
+            self.filled.program = Program::Open(open_program(self.tracee, mm.program(), &mm.vmas)?);
+        }
+        self.options.ids = false;
+        tasks::user_namespace::enter(self.tracee, self.image, namespace)
+    }
+
     /// Sets signals to be queued behind those that the image has pending.
     pub fn queue_after(&mut self, signals: Vec<SigInfo>) {
         self.filled.queue_after = signals;

@@ -10,6 +10,8 @@ pub struct RebuildOptions {
     pub exe: bool,
     /// Set credentials, with these capabilities at most.
     pub credentials: Option<u64>,
+    /// The credentials include ids and groups. A task in a user namespace has taken these before it entered.
+    pub ids: bool,
     /// Install the program's system-call filters.
     pub seccomp: bool,
     /// Set limits, nice value, scheduling policy, I/O priority.
@@ -62,6 +64,7 @@ impl RebuildOptions {
             cpu: true,
             exe: true,
             credentials: Some(u64::MAX),
+            ids: true,
             seccomp: true,
             limits: true,
             affinity: true,
@@ -84,7 +87,6 @@ impl RebuildOptions {
     pub fn guest() -> RebuildOptions {
         RebuildOptions {
             affinity: false,
-            seccomp: false,
             credentials: Some(GUEST_CAPABILITIES),
             epolls: true,
             place: false,
@@ -104,6 +106,7 @@ impl RebuildOptions {
             cpu: false,
             exe: false,
             credentials: None,
+            ids: false,
             seccomp: false,
             limits: false,
             affinity: false,

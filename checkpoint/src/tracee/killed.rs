@@ -10,10 +10,7 @@ use linux::ptrace;
 impl Tracee {
     /// Has the leader stop before its end, as long as this thread traces it.
     pub(crate) fn stop_before_end(&self) -> Result<(), TraceeError> {
-        let options = self.options | ptrace::O_TRACEEXIT;
-        ptrace::set_options(self.pid, options | ptrace::O_SUSPEND_SECCOMP)
-            .or_else(|_| ptrace::set_options(self.pid, options))
-            .map_err(failed("PTRACE_SETOPTIONS", self.pid))
+        super::tasks::set_options(self.pid, self.options | ptrace::O_TRACEEXIT)
     }
 
     /// Fails if the process has been killed. Otherwise all that was read of it until now is whole.

@@ -4,6 +4,7 @@
 use super::restart::ERESTARTNOINTR;
 use super::{Tracee, TraceeError};
 use linux::exclusive_cpus::Spinners;
+use linux::namespaces::{PidNamespace, inner_id};
 use linux::ptrace::{self, Stop};
 use linux::{next_pid, sched};
 use nix::errno::Errno;
@@ -21,14 +22,27 @@ pub(super) struct PidChoice {
 }
 
 impl Tracee {
-    /// Repeats `attempt` until it has a result. It makes one task, and ends that again unless it has the number `pid`.
+    /// The PID by which the process knows itself.
+    pub fn inner_pid(&self) -> i32 {
+        inner_id(self.process()).unwrap_or(self.process())
+    }
+
+    /// The TIDs by which the threads know themselves, in their order.
+    pub fn inner_tids(&self) -> Vec<i32> {
+        let namespace = PidNamespace::of(self.pid());
+        self.tids().map(|tid| namespace.inner(tid).unwrap_or(tid)).collect()
+    }
+
+    /// Repeats `attempt` until it has a result. It makes one task, and ends that again unless it has the number `pid` in
+    /// its own PID namespace.
     pub fn retry_for_pid<T, E>(
         &mut self,
         pid: i32,
         mut attempt: impl FnMut(&mut Tracee) -> Result<Option<T>, E>,
     ) -> Result<Option<T>, E> {
+        let namespace = PidNamespace::of(self.pid());
         for _ in 0..TRIES {
-            if next_pid::is_in_use(pid) {
+            if namespace.is_in_use(pid) {
                 std::thread::sleep(PAUSE);
                 continue;
             }
@@ -48,7 +62,11 @@ impl Tracee {
         let leads = self.leads_others(tid);
         let run = || super::inject::next_stop(tid, leads);
         let Some(pid) = self.pid_choice.wanted.take() else { return run() };
-        let stop = next_pid::with(pid, tid, &mut self.pid_choice.spinners, run).unwrap_or_else(|error| {
+        let stop = match PidNamespace::of(tid) {
+            namespace if namespace.is_ours() => next_pid::with(pid, tid, &mut self.pid_choice.spinners, run),
+            namespace => namespace.with_next(pid, run),
+        };
+        let stop = stop.unwrap_or_else(|error| {
             tracing::warn!(pid, %error, "the number of the next task cannot be set");
             run()
         })?;

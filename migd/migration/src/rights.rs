@@ -7,6 +7,7 @@
 use api::Blocker;
 use checkpoint::image::CredsImage;
 use linux::as_user::UserIds;
+use linux::namespaces::UserMaps;
 use linux::proc::status::Owner;
 use linux::rights::Rights;
 use nix::errno::Errno;
@@ -26,16 +27,20 @@ const KEEP_CAPS: u32 = 1 << 4;
 
 /// The credentials with which the processes have left home, one for each user and group.
 #[derive(Debug, Default)]
-pub struct Users(Vec<CredsImage>);
+pub struct Users {
+    all: Vec<CredsImage>,
+    /// Their capabilities are those of a user namespace of their own, and count for nothing in home's.
+    are_enclosed: bool,
+}
 
 impl Users {
     /// Takes the credentials of all processes, the first one's first.
-    pub fn of<'a>(all: impl Iterator<Item = &'a CredsImage>) -> Users {
-        let mut users = Users::default();
+    pub fn of<'a>(all: impl Iterator<Item = &'a CredsImage>, are_enclosed: bool) -> Users {
+        let mut users = Users { all: Vec::new(), are_enclosed };
         for creds in all {
             if users.find(creds.owner()).is_none() {
                 // Each process brings this flag home by itself.
-                users.0.push(CredsImage { no_new_privs: false, ..creds.clone() });
+                users.all.push(CredsImage { no_new_privs: false, ..creds.clone() });
             }
         }
         users
@@ -43,32 +48,44 @@ impl Users {
 
     /// The credentials of the processes with this user and group.
     pub fn find(&self, owner: Owner) -> Option<&CredsImage> {
-        self.0.iter().find(|creds| creds.owner() == owner)
+        self.all.iter().find(|creds| creds.owner() == owner)
     }
 
     /// The rights of a guest of which a host says that it has this user and group.
     pub fn rights(&self, owner: Owner) -> Result<Rights, Errno> {
-        self.find(owner).map(Rights::of).ok_or(Errno::EACCES)
+        self.find(owner).map(|creds| at_home(creds, self.are_enclosed)).ok_or(Errno::EACCES)
     }
 
     /// All users, each with its group.
     pub fn people(&self) -> Vec<UserIds> {
-        self.0.iter().map(|creds| Rights::of(creds).person).collect()
+        self.all.iter().map(|creds| Rights::of(creds).person).collect()
     }
 
     /// The credentials of all processes, if they have one user and one group.
     pub fn only(&self) -> Option<&CredsImage> {
-        self.0.first().filter(|_| self.0.len() == 1)
+        self.all.first().filter(|_| self.all.len() == 1)
     }
 
     /// The rights of the first process.
     pub fn first(&self) -> Result<Rights, Errno> {
-        self.0.first().map(Rights::of).ok_or(Errno::EACCES)
+        self.all.first().map(|creds| at_home(creds, self.are_enclosed)).ok_or(Errno::EACCES)
     }
 }
 
-/// The blockers of processes with these PIDs and credentials.
-pub fn blockers<'a>(all: impl Iterator<Item = (i32, &'a CredsImage)>) -> Vec<Blocker> {
+/// The rights with which a thread of home's acts for a process. `is_enclosed`: the process has a user namespace of its own.
+pub fn at_home(creds: &CredsImage, is_enclosed: bool) -> Rights {
+    let rights = Rights::of(creds);
+    Rights { capabilities: if is_enclosed { 0 } else { rights.capabilities }, ..rights }
+}
+
+/// The blockers of processes with these PIDs and credentials. `maps`: those of their user namespace, if they have one.
+pub fn blockers<'a>(
+    all: impl Iterator<Item = (i32, &'a CredsImage)>,
+    maps: Option<&UserMaps>,
+) -> Vec<Blocker> {
+    let is_root = |creds: &CredsImage| {
+        maps.map_or(Some(creds.owner().0), |maps| maps.inner_user(creds.owner().0)) == Some(0)
+    };
     let (mut firsts, mut found) = (Vec::<(i32, &CredsImage)>::new(), Vec::new());
     let rest = |creds: &'a CredsImage| {
         let capabilities = (creds.caps.map(|set| set & !HARMLESS), creds.securebits & !KEEP_CAPS);
@@ -76,16 +93,19 @@ pub fn blockers<'a>(all: impl Iterator<Item = (i32, &'a CredsImage)>) -> Vec<Blo
     };
     for (pid, creds) in all {
         match firsts.iter().find(|(_, first)| first.owner() == creds.owner()) {
-            _ if !outlast_programs(creds) => found.push(format!(
+            _ if !outlast_programs(creds, is_root(creds)) => found.push(format!(
                 "process {pid} has several ids, or capabilities that end with its program (set-user-ID, seteuid, setcap)"
             )),
-            _ if creds.owner().0 != 0 && creds.caps[2] & OPEN_FILES != 0 => {
+            _ if !is_root(creds) && creds.caps[2] & OPEN_FILES != 0 => {
                 found.push(format!("process {pid} is an ordinary user's, with a capability that opens all files"))
             }
             Some((other, first)) if rest(first) != rest(creds) => found.push(format!(
                 "processes {other} and {pid} have one user but other groups or capabilities, and cannot move together"
             )),
             Some(_) => {}
+            None if let Some((other, _)) = maps.and(firsts.first()) => found.push(format!(
+                "processes {other} and {pid} are different users of one user namespace, and cannot move together"
+            )),
             None => firsts.push((pid, creds)),
         }
     }
@@ -93,9 +113,9 @@ pub fn blockers<'a>(all: impl Iterator<Item = (i32, &'a CredsImage)>) -> Vec<Blo
 }
 
 /// Whether a process has one user and one group, and the execve(2) of an ordinary program leaves its capabilities (capabilities(7)).
-fn outlast_programs(creds: &CredsImage) -> bool {
+fn outlast_programs(creds: &CredsImage, is_root: bool) -> bool {
     let ((uid, gid), [inheritable, permitted, effective, bounding, ambient]) = (creds.owner(), creds.caps);
-    let given = if uid == 0 && creds.securebits & NO_ROOT == 0 { inheritable | bounding } else { ambient };
+    let given = if is_root && creds.securebits & NO_ROOT == 0 { inheritable | bounding } else { ambient };
     let next = if creds.no_new_privs { given & permitted } else { given };
     let stays = |set: u64| (set ^ next) & !HARMLESS == 0;
     (creds.uids, creds.gids) == ([uid; 4], [gid; 4]) && stays(permitted) && stays(effective)
@@ -110,7 +130,7 @@ mod tests {
     }
 
     fn may_leave(all: &[&CredsImage]) -> bool {
-        blockers((1..).zip(all.iter().copied())).is_empty()
+        blockers((1..).zip(all.iter().copied()), None).is_empty()
     }
 
     #[test]

@@ -44,7 +44,7 @@ pub async fn migrate(
     answers: &Answers,
 ) -> Answered {
     let pids = lookup::find_processes(daemon, caller, &request.what)?;
-    let pids = daemon.lock().jobs.tops(&pids);
+    let pids = lookup::movers(daemon, &pids);
     let destination = names::destination(&daemon.lock(), &request.to)?;
     // The moves share the link.
     let usual = || {
@@ -140,7 +140,7 @@ async fn finish(
 pub async fn explain(daemon: &Arc<Daemon>, caller: Caller, what: &str, to: &str) -> Answered {
     let pids = lookup::find_processes(daemon, caller, what)?;
     let destination = names::destination(&daemon.lock(), to)?;
-    let Some(pid) = daemon.lock().jobs.tops(&pids).first().copied() else {
+    let Some(pid) = lookup::movers(daemon, &pids).first().copied() else {
         return Err(error(ErrorKind::Failed, format!("there is no {what}"), "it has ended", "see `mosps`"));
     };
     let to = node_for(daemon, pid, &destination).unwrap_or_else(|| daemon.config.name.clone());
@@ -187,7 +187,7 @@ pub async fn explain(daemon: &Arc<Daemon>, caller: Caller, what: &str, to: &str)
 pub async fn pin(daemon: &Arc<Daemon>, caller: Caller, what: &str, node: Option<&str>) -> Answered {
     let pids = lookup::find_processes(daemon, caller, what)?;
     let to = node.map(|node| names::destination(&daemon.lock(), node)).transpose()?;
-    let tops = daemon.lock().jobs.tops(&pids);
+    let tops = lookup::movers(daemon, &pids);
     // The pin comes first, so that the balancer does not take a process away in between.
     let changed = daemon.lock().jobs.set_pins(&pids, is_job(what), true);
     daemon.registry.save_soon();

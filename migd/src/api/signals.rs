@@ -115,7 +115,7 @@ async fn to_jobs(daemon: &Arc<Daemon>, caller: Caller, jobs: BTreeSet<u64>, sign
             let mut processes = pids.iter().filter_map(|pid| state.jobs.get(*pid));
             processes
                 .all(|process| process.place.node() == host && process.place.moving().is_none())
-                .then_some(reached)
+                .then(|| lookup::outer_pids(&pids, reached))
         });
     }
     reached.extend(asking.join_all().await.into_iter().flatten().flatten());
@@ -142,7 +142,7 @@ fn stands_for_others(pid: i32) -> bool {
 fn restarting(daemon: &Daemon, jobs: &BTreeSet<u64>) -> Vec<i32> {
     let state = daemon.lock();
     let away = state.jobs.away().filter(|one| jobs.contains(&one.kept.job));
-    away.map(|one| one.kept.pid).filter(|&pid| state.jobs.checkpointed_with(pid) == Some(pid)).collect()
+    away.map(|one| one.kept.pid).filter(|&pid| lookup::begins_checkpoints(&state.jobs, pid)).collect()
 }
 
 /// Keeps the balancer from moving these jobs for a moment. Returns whether one of their processes is moving.
@@ -216,7 +216,11 @@ pub async fn to_guests(
             let members: Vec<(i32, i32)> =
                 members.filter_map(|stat| Some((stat.pid, innermost(stat.pid)?))).collect();
             at_home.extend(members.iter().copied());
-            members.into_iter().filter(|(_, inside)| *inside != 1).map(|(pid, _)| pid).collect()
+            members
+                .into_iter()
+                .filter(|(pid, inside)| *inside != 1 || guests.contains(pid))
+                .map(|(pid, _)| pid)
+                .collect()
         });
         Some(reached.iter().filter_map(|pid| at_home.get(pid).copied()).collect())
     });

@@ -75,6 +75,8 @@ impl Families {
                 pid = one.parent();
             }
         }
+        let enclosing: BTreeSet<i32> =
+            jobs.all().filter(|one| one.is_enclosed()).map(Process::parent).collect();
         let branches = branches(jobs);
         let crowds = parents_of_crowds(jobs, &branches);
         let member = |process: &Process| {
@@ -92,7 +94,8 @@ impl Families {
                 longest_child_ms: Some(process.children.longest_ms),
                 must_stay: must_stay(state, process, job)
                     || above_checkpoints.contains(&process.kept.pid)
-                    || above_runs.contains(&process.kept.pid),
+                    || above_runs.contains(&process.kept.pid)
+                    || enclosing.contains(&process.kept.pid),
                 was_refused: state.policy.refusals.why(&siblings_of(process), now).is_some(),
                 must_join: state.policy.refusals.is_group(process.kept.pid)
                     || above_joined.contains(&process.kept.pid)

@@ -6,6 +6,8 @@ use crate::Daemon;
 use crate::node::processes::{self, Stat};
 use crate::node::users::Caller;
 use api::{ApiError, ErrorKind, error};
+use linux::namespaces::PidNamespace;
+use migration::preflight::containers::{behind_restorers, payloads};
 use std::collections::BTreeSet;
 
 /// The processes that a caller means by `job:NAME`. Root means no job of another user's by a name that several users have given.
@@ -49,6 +51,41 @@ pub fn find_processes(daemon: &Daemon, caller: Caller, text: &str) -> Result<Vec
         }
     }
     Ok(pids)
+}
+
+/// The processes that are to be moved for all of `pids` to move. If there are containers among them, these are the programs in
+/// the containers: the processes that keep their namespaces stay at home, with their helpers.
+pub fn movers(daemon: &Daemon, pids: &[i32]) -> Vec<i32> {
+    let tops = daemon.lock().jobs.tops(pids);
+    let is_kept_whole = |top: i32| {
+        let jobs = &daemon.lock().jobs;
+        !jobs.has_at_home(top) || jobs.checkpointed_with(top).is_some() && jobs.together(top).is_empty()
+    };
+    let inner: Vec<i32> =
+        tops.iter().filter(|&&top| !is_kept_whole(top)).flat_map(|&top| payloads(top)).collect();
+    if inner.is_empty() {
+        return tops;
+    }
+    inner.iter().for_each(|&pid| remember(daemon, pid));
+    let jobs = &daemon.lock().jobs;
+    let away = tops.into_iter().filter(|&top| !jobs.has_at_home(top) && !inner.contains(&top));
+    jobs.tops(&inner.iter().copied().chain(away).collect::<Vec<_>>())
+}
+
+/// Translates PIDs that a host has told of a subtree into those of this node. `deputies`: the processes of the subtree. A guest
+/// of another PID namespace that has no deputy is left out.
+pub fn outer_pids(deputies: &[i32], inner: Vec<i32>) -> Vec<i32> {
+    let numbers = deputies
+        .iter()
+        .map(|&pid| PidNamespace::of(pid))
+        .find(|numbers| !numbers.is_ours())
+        .unwrap_or_default();
+    inner.into_iter().filter_map(|pid| numbers.outer(pid)).collect()
+}
+
+/// Whether a process is the first one in its job's checkpoints.
+pub fn begins_checkpoints(jobs: &Jobs, pid: i32) -> bool {
+    jobs.checkpointed_with(pid).is_some_and(|first| first == pid || behind_restorers(first) == pid)
 }
 
 /// The present line in `/proc` of a job's process, unless it has ended.

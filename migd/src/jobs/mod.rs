@@ -287,6 +287,7 @@ impl Jobs {
     pub fn looked(&mut self, pid: i32, command: String, uid: Option<u32>) {
         let Some(process) = self.processes.get_mut(&pid) else { return };
         process.program.read_command(command);
+        process.is_enclosed = migration::preflight::containers::encloses(process.parent, pid);
         if let Some(uid) = uid.filter(|uid| *uid != process.kept.uid) {
             (process.kept.uid, process.user) = (uid, name_of(&self.users, uid));
         }

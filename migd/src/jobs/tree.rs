@@ -32,6 +32,13 @@ impl Jobs {
         self.all_mut().filter(move |one| one.place.root() == Some(root))
     }
 
+    /// The process whose place counts for `pid`. That is another one of its subtree if `pid` has ended away, or has stayed at home to
+    /// keep the namespaces of a restored job.
+    pub fn standing_for(&self, pid: i32) -> Option<&Process> {
+        let own = self.get(pid);
+        own.filter(|one| one.place.root().is_some()).or_else(|| self.subtree(pid).next()).or(own)
+    }
+
     /// The PIDs of [`Jobs::subtree`].
     pub fn together(&self, root: i32) -> Vec<i32> {
         self.subtree(root).map(|one| one.kept.pid).collect()

@@ -40,6 +40,7 @@ use crate::node::unix_ms;
 use api::move_options::Manner;
 use api::{ApiError, ErrorKind, MigrationInfo, error};
 use checkpoint::inspect::tree;
+use migration::preflight::containers::behind_restorers;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::task::JoinHandle;
@@ -124,8 +125,7 @@ fn begin_within(daemon: &Arc<Daemon>, wish: Wish, within: Option<u64>) -> Result
     let what = format!("process {pid} was not moved to {}", wish.to);
     let mut state = daemon.lock();
     let state = &mut *state;
-    // The first process of a subtree that is away may have ended. Its PID still stands for the others.
-    let Some(process) = state.jobs.get(pid).or_else(|| state.jobs.subtree(pid).next()) else {
+    let Some(process) = state.jobs.standing_for(pid) else {
         return Err(error(ErrorKind::Failed, what, "it has ended", "nothing; see `mosps`"));
     };
     if process.is_starting() {
@@ -133,7 +133,9 @@ fn begin_within(daemon: &Arc<Daemon>, wish: Wish, within: Option<u64>) -> Result
         return Err(error(ErrorKind::Failed, what, why, "try again"));
     }
     let first = state.jobs.checkpointed_with(process.kept.pid).filter(|_| process.place.root().is_none());
-    if first.is_some_and(|first| first != pid) && wish.cause == Cause::Balancer {
+    if wish.cause == Cause::Balancer
+        && first.is_some_and(|first| first != pid && behind_restorers(first) != pid)
+    {
         return Err(error(
             ErrorKind::Refused,
             what,
@@ -254,7 +256,8 @@ async fn carry_out(daemon: &Arc<Daemon>, id: u64, root: i32, wish: Wish) -> Resu
 pub async fn gather(daemon: &Arc<Daemon>, id: u64, wish: &Wish) {
     let scattered = {
         let jobs = &daemon.lock().jobs;
-        if jobs.has_at_home(wish.pid) { jobs.tops(&jobs.scattered(wish.pid)) } else { Vec::new() }
+        let is_here = jobs.has_at_home(wish.pid) && jobs.together(wish.pid).is_empty();
+        if is_here { jobs.tops(&jobs.scattered(wish.pid)) } else { Vec::new() }
     };
     for pid in scattered {
         settled_within(daemon, pid, wish.limit, Some(id)).await;

@@ -15,7 +15,7 @@ async fn call_off_onward_move(daemon: &Daemon, pid: i32) {
     const LONG: Duration = Duration::from_secs(10);
     let onward = || {
         let state = daemon.lock();
-        let id = state.jobs.get(pid)?.place.moving()?;
+        let id = state.jobs.standing_for(pid)?.place.moving()?;
         let info = state.moves.get(id)?.info();
         (info.from != state.own.name && info.to != state.own.name).then_some(id)
     };
@@ -40,8 +40,9 @@ pub fn retreat(daemon: &Arc<Daemon>, pid: i32) {
         // Each thread that needs home asks for it, and one move serves them all. The process may leave again at once.
         while served() <= before {
             let to = daemon.config.name.clone();
-            let is_away =
-                || daemon.lock().jobs.get(pid).is_some_and(|one| one.place.node() != daemon.config.name);
+            let is_away = || {
+                daemon.lock().jobs.standing_for(pid).is_some_and(|one| one.place.node() != daemon.config.name)
+            };
             match begin(&daemon, Wish::new(pid, to, Cause::Retreat, limit_for(&daemon, pid))) {
                 Ok((_, moving)) => {
                     let result = moving.await;

@@ -21,6 +21,10 @@ pub struct Setup {
     pub new_pids: Range<i32>,
     /// TIDs must stay below this.
     pub pid_max: i32,
+    /// The ids of the guests' user namespace, if they have one.
+    pub users: Option<linux::namespaces::UserMaps>,
+    /// Names in `/proc` that the guests' container has covered by mounts.
+    pub covered: Vec<String>,
     /// The first guest, as it is related at home.
     pub root: ProcessIds,
     /// Ancestors of the first guest at home, outermost first, and the leaders of their sessions.

@@ -70,6 +70,8 @@ pub enum ToHost {
         /// Their PIDs, which are the same everywhere.
         pids: Vec<i32>,
     },
+    /// The PIDs of the guests, each with the one by which home's daemon knows it. Only a job with a PID namespace of its own has these.
+    OuterPids(Vec<(i32, i32)>),
     /// Somebody at home has changed a setting of a deputy.
     Set {
         pid: i32,
@@ -134,8 +136,10 @@ impl ToHost {
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct Welcome {
     pub home: String,
-    /// PID at home of the first process.
+    /// The PID by which home's daemon knows the subtree.
     pub pid: i32,
+    /// The job has a PID namespace of its own.
+    pub has_own_pids: bool,
     pub uid: u32,
     /// Command line, for display.
     pub command: String,

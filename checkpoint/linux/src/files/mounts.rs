@@ -23,6 +23,27 @@ pub fn without_submounts(path: &Path) -> Result<OwnedFd, Errno> {
     })?)
 }
 
+/// Mounts the file or folder `from` over a path.
+pub fn bind(from: std::os::fd::BorrowedFd<'_>, over: &Path) -> Result<(), Errno> {
+    /// `MOVE_MOUNT_F_EMPTY_PATH`.
+    const FROM_DESCRIPTOR: u32 = 4;
+    let flags = CLONE | libc::O_CLOEXEC | libc::AT_EMPTY_PATH;
+    // SAFETY: the kernel reads a constant string.
+    let copy = own(unsafe { libc::syscall(libc::SYS_open_tree, from.as_raw_fd(), c"".as_ptr(), flags) })?;
+    // SAFETY: the kernel reads two strings that outlive the call.
+    let moved = over.with_nix_path(|over| unsafe {
+        libc::syscall(
+            libc::SYS_move_mount,
+            copy.as_raw_fd(),
+            c"".as_ptr(),
+            libc::AT_FDCWD,
+            over.as_ptr(),
+            FROM_DESCRIPTOR,
+        )
+    });
+    Errno::result(moved?).map(drop)
+}
+
 /// Like [`without_submounts`], but its programs give no rights, its devices do not open, and no later mount reaches it.
 pub fn without_privileges(path: &Path) -> Result<OwnedFd, Errno> {
     let mount = without_submounts(path)?;

@@ -97,7 +97,13 @@ pub fn fork(flags: i32, pid: Option<i32>) -> Result<Side, Errno> {
 
 /// Makes a child that ends at once, and is to be waited for. The caller may have other threads.
 pub fn ended_child() -> Result<i32, Errno> {
-    let args = CloneArgs { exit_signal: libc::SIGCHLD as u64, ..CloneArgs::default() };
+    ended_child_with(0)
+}
+
+/// Like [`ended_child`], with the flags that [`fork`] takes.
+pub(crate) fn ended_child_with(flags: i32) -> Result<i32, Errno> {
+    let args =
+        CloneArgs { flags: flags as u32 as u64, exit_signal: libc::SIGCHLD as u64, ..CloneArgs::default() };
     // SAFETY: `args` outlives the call, and has the size told; the child makes one system call, which takes no lock and
     // does not return.
     let got = unsafe {

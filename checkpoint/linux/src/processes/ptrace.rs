@@ -309,8 +309,8 @@ pub fn rseq(tid: i32) -> Result<RseqImage, Errno> {
     Ok(RseqImage { addr: got.addr, len: got.len, signature: got.signature, flags: got.flags })
 }
 
-/// The program of a task's system-call filter, and whether the filter logs the calls that it forbids. The newest filter
-/// has the `index` 0. `ENOENT`: there are fewer filters. `EINVAL`: there are none.
+/// The program of a task's system-call filter, and whether the filter logs the calls that it forbids. The oldest filter
+/// has the `index` 0 (`get_nth_filter`, kernel/seccomp.c), whatever ptrace(2) says. `ENOENT`: there are fewer filters. `EINVAL`: there are none.
 pub fn seccomp_filter(tid: i32, index: usize) -> Result<(Vec<u8>, bool), Errno> {
     const PTRACE_SECCOMP_GET_FILTER: libc::c_uint = 0x420c;
     const PTRACE_SECCOMP_GET_METADATA: libc::c_uint = 0x420d;

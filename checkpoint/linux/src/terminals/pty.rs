@@ -55,7 +55,10 @@ fn is_of(pid: i32, session: i32, path: &str) -> bool {
         )
     };
     let is_read_by = |pid: i32| (0..3).any(|fd| reads(pid, fd) == Some(true));
-    user.is_some_and(|user| user == 0 || user == terminal.st_uid) || is_read_by(pid) || is_read_by(session)
+    // A container must not get a terminal of its user's that it does not have.
+    let is_users = user.is_some_and(|user| user == 0 || user == terminal.st_uid)
+        && !crate::namespaces::Namespaces::of(pid).has_own("mnt");
+    is_users || is_read_by(pid) || is_read_by(session)
 }
 
 /// Number of the pseudo-terminal of a master (`TIOCGPTN`).

@@ -71,10 +71,10 @@ pub fn mark_half_read(pid: i32, files: &mut FilesImage) {
 }
 
 /// Has the lists of a process go on at their bookmarks, when all processes have their mappings again.
-pub fn go_to_marks(image: &ProcessImage) -> io::Result<()> {
+pub fn go_to_marks(pid: i32, image: &ProcessImage) -> io::Result<()> {
     for (fd, file) in image.files.numbered() {
         if let FileKind::Maps(mark) = &file.kind {
-            mark.go_to(&file_of(image.pid, fd)?)?;
+            mark.go_to(&file_of(pid, fd)?)?;
         }
     }
     Ok(())

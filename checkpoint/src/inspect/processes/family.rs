@@ -3,8 +3,10 @@
 
 use super::parallel;
 use crate::image::{Backing, Vma};
+use crate::inspect::Rules;
 use linux::file_identity::{self, Identity};
 use linux::kcmp::{self, Shared};
+use linux::namespaces::Namespaces;
 use linux::proc::fdinfo::FdInfo;
 use linux::proc::status::Stat;
 use linux::proc::{self, maps};
@@ -34,7 +36,7 @@ pub struct Family {
     fifos_outside: Outside<(u64, u64)>,
     sharers: OnceLock<Sharers>,
     anonymous: OnceLock<BTreeMap<u64, Vec<i32>>>,
-    here: OnceLock<[Option<PathBuf>; NAMESPACES.len()]>,
+    namespaces: OnceLock<Namespaces>,
     clocks: OnceLock<(i32, Option<PathBuf>)>,
     open_outside: OnceLock<BTreeMap<(u64, u64), Holders>>,
     mapped_outside: OnceLock<Vec<Mapping>>,
@@ -46,9 +48,6 @@ struct Outside<T> {
     ancestors: OnceLock<BTreeSet<T>>,
     all: OnceLock<BTreeSet<T>>,
 }
-
-/// Namespaces that must be those of this program (`/proc/PID/ns`, namespaces(7)).
-const NAMESPACES: [&str; 7] = ["mnt", "pid", "net", "ipc", "user", "uts", "cgroup"];
 
 /// Things that processes can share, each with its name in messages.
 pub const SHARED: [(Shared, &str); 3] = [
@@ -177,10 +176,10 @@ impl Family {
         Some(found.clone())
     }
 
-    /// The namespaces that this program is in, by their names in [`NAMESPACES`].
-    pub fn namespaces_here(&self) -> impl Iterator<Item = (&'static str, &Option<PathBuf>)> {
-        let here = |name: &str| fs::read_link(format!("/proc/self/ns/{name}")).ok();
-        NAMESPACES.into_iter().zip(self.here.get_or_init(|| NAMESPACES.map(here)))
+    /// The namespaces that all members must be in: the root's for a move, and this program's for an image.
+    pub fn namespaces(&self, rules: Rules) -> &Namespaces {
+        let root = self.first().filter(|_| rules == Rules::Homed).map(|&root| proc::live_tid(root));
+        self.namespaces.get_or_init(|| Namespaces::of(root.unwrap_or(std::process::id() as i32)))
     }
 
     /// The processes outside that map shared anonymous memory, by its number.

@@ -2,6 +2,7 @@
 
 pub(super) mod aio;
 pub mod family;
+pub mod filters;
 pub mod limits;
 pub mod owners;
 pub(crate) mod parallel;

@@ -4,6 +4,7 @@
 use super::tree;
 use crate::image::{FileKind, FilesImage, OpenFile, ProcessImage};
 use crate::inspect::{Blocker, Rules};
+use linux::namespaces::PidNamespace;
 use linux::proc::status::Status;
 
 /// `F_OWNER_TID` (linux/fcntl.h): the file's signals go to a thread.
@@ -22,8 +23,11 @@ pub fn outside(family: &[i32], files: &FilesImage, rules: Rules, blockers: &mut 
         return;
     }
     let groups: Vec<i32> = tree::relations(family).iter().map(|relation| relation.pgid).collect();
+    // Files name the processes that they are about as these know themselves.
+    let namespace = family.first().map(|&root| PidNamespace::of(root)).unwrap_or_default();
     let known = |kind: i32, id: i32| match kind {
         OWNER_TID | ANY => {
+            let id = if kind == ANY { namespace.outer(id).unwrap_or(0) } else { id };
             let group = Status::read(id).ok().and_then(|status| status.decimal("Tgid"));
             group.is_some_and(|group| family.contains(&(group as i32)))
         }

@@ -3,11 +3,12 @@
 use super::family::{Family, SHARED};
 use super::parallel;
 use super::relations::Relation;
+use crate::image::ProcessImage;
 use crate::image::shares::UnsharedImage;
-use crate::image::{FilterImage, ProcessImage};
 use crate::inspect::{Blocker, Rules};
 use linux::bpf::threads::{self, Thread};
 use linux::kcmp::{self, Shared};
+use linux::namespaces::Namespaces;
 use linux::proc;
 use linux::proc::status::{Stat, Status};
 use linux::time_namespace::Offsets;
@@ -187,18 +188,14 @@ pub fn relatives(
     }
 }
 
-/// Names namespaces other than this program's, and a root other than theirs. A time namespace only shifts clocks, and
+/// Names namespaces other than [`Family::namespaces`], and a root other than theirs. A time namespace only shifts clocks, and
 /// an image holds the offsets: they must be the same for the whole family.
 pub fn surroundings(pid: i32, family: &Family, rules: Rules, blockers: &mut Vec<Blocker>) {
     let name_of = |whose: &str, name: &str| fs::read_link(format!("/proc/{whose}/ns/{name}")).ok();
     let theirs = pid.to_string();
-    for (name, ours) in family.namespaces_here() {
-        if let (Some(theirs), Some(ours)) = (name_of(&theirs, name), ours)
-            && theirs != *ours
-        {
-            let what = format!("it is in another {name} namespace (a container?)");
-            blockers.push(Blocker { kind: "namespace", what });
-        }
+    for name in Namespaces::of(pid).differences(family.namespaces(rules)) {
+        let what = format!("it is in another {name} namespace (a container?)");
+        blockers.push(Blocker { kind: "namespace", what });
     }
     if let Some((root, clocks)) = family.clocks_of_root()
         && name_of(&theirs, "time") != clocks
@@ -378,15 +375,13 @@ fn of_its_own((pid, live_tid): (i32, i32), tid: i32, rules: Rules) -> Option<(&'
 
 /// Names blockers of the threads in an image.
 pub fn image_threads(image: &ProcessImage, rules: Rules, blockers: &mut Vec<Blocker>) {
-    let asks =
-        |filter: &FilterImage| filter.program.as_chunks::<8>().0.iter().any(|step| asks_a_supervisor(step));
-    if image.seccomp.filters.iter().any(asks) {
+    if image.seccomp.filters.iter().any(super::filters::asks_a_supervisor) {
         let what = "its seccomp filter asks a supervisor (SECCOMP_RET_USER_NOTIF)".into();
         blockers.push(Blocker { kind: "kernel", what });
     }
     if rules == Rules::Homed {
-        if image.threads.iter().any(|thread| thread.seccomp_mode != 0) {
-            blockers.push(Blocker { kind: "kernel", what: OWN_FILTER.into() });
+        if image.threads.iter().any(|thread| thread.seccomp_mode == 1) {
+            blockers.push(Blocker { kind: "kernel", what: STRICT_MODE.into() });
         }
         if let Some((with, _, what)) = image.shares.each().into_iter().find(|&(with, ..)| with != 0) {
             let what = format!("it shares {what} with process {with}");
@@ -407,14 +402,7 @@ pub fn image_threads(image: &ProcessImage, rules: Rules, blockers: &mut Vec<Bloc
     }
 }
 
-/// Whether a filter's instruction returns `SECCOMP_RET_USER_NOTIF`.
-fn asks_a_supervisor(instruction: &[u8]) -> bool {
-    const RETURN: [u8; 2] = [0x06, 0];
-    const USER_NOTIF: [u8; 2] = [0xc0, 0x7f];
-    instruction[..2] == RETURN && instruction[6..8] == USER_NOTIF
-}
-
-const OWN_FILTER: &str = "it has a seccomp filter of its own";
+const STRICT_MODE: &str = "it is in seccomp's strict mode";
 
 /// Whether this program may read and suspend other processes' filters (ptrace(2),
 /// `PTRACE_O_SUSPEND_SECCOMP`).
@@ -438,13 +426,12 @@ fn of_thread(tid: i32, thread: &Status, process: &Status, rules: Rules) -> Optio
     }
     match thread.decimal("Seccomp") {
         Some(0) | None => {}
-        Some(_) if rules == Rules::Standalone && may_suspend_filters() => {}
-        Some(_) if rules == Rules::Standalone => {
+        Some(1) if rules == Rules::Homed => return Some(("kernel", STRICT_MODE.into())),
+        Some(_) if may_suspend_filters() => {}
+        Some(_) => {
             let what = "it has a seccomp filter, which takes CAP_SYS_ADMIN and no filter here to read";
             return Some(("kernel", what.into()));
         }
-        Some(1) => return Some(("kernel", "it is in seccomp's strict mode".into())),
-        Some(_) => return Some(("kernel", OWN_FILTER.into())),
     }
     if thread.line("x86_Thread_features").is_some_and(|line| line.contains("shstk")) {
         return Some(("cpu", "it has a shadow stack (CET), which is not carried".into()));

@@ -17,7 +17,7 @@ pub fn membership(copy: BorrowedFd<'_>, all: &[Group]) -> Option<(IpAddr, String
 
 /// The groups that have a member in this network namespace.
 pub fn all() -> Vec<Group> {
-    let read = |name: &str| fs::read_to_string(format!("/proc/self/net/{name}")).unwrap_or_default();
+    let read = |name: &str| fs::read_to_string(format!("/proc/thread-self/net/{name}")).unwrap_or_default();
     of_ipv4(&read("igmp")).into_iter().chain(of_ipv6(&read("igmp6"))).collect()
 }
 

@@ -42,7 +42,8 @@ pub fn continue_again(tracee: &mut Tracee, image: &ProcessImage) -> Result<(), R
 
 /// Has a deputy in its stub take the reports that its children run again. They are about the children's deputies.
 pub fn forget_continued(parent: &mut Tracee, images: &[ProcessImage]) -> Result<(), RestoreError> {
-    let children = images.iter().filter(|image| image.ppid == parent.process());
+    let pid = parent.inner_pid();
+    let children = images.iter().filter(|image| image.ppid == pid);
     let take = |child| Call::may("waitid", libc::SYS_waitid, taking(child, libc::WCONTINUED));
     let calls: Vec<Call> = children.map(take).collect();
     if !calls.is_empty() {

@@ -20,7 +20,28 @@ pub fn of(pid: i32, tid: i32, securebits: u32) -> Option<CredsImage> {
 
 /// Calls that give a thread these credentials, with at most the capabilities `allowed`.
 pub fn calls(creds: &CredsImage, allowed: u64) -> Result<Vec<Call>, RestoreError> {
-    let [inheritable, permitted, effective, bounding, ambient] = creds.caps.map(|caps| caps & allowed);
+    Ok(narrow_bounding(creds, allowed).chain(of_ids(creds)?).chain(of_sets(creds, allowed)).collect())
+}
+
+/// Like [`calls`], for a thread that has its ids and groups already.
+pub fn of_capabilities(creds: &CredsImage, allowed: u64) -> Vec<Call> {
+    narrow_bounding(creds, allowed).chain(of_sets(creds, allowed)).collect()
+}
+
+fn narrow_bounding(creds: &CredsImage, allowed: u64) -> impl Iterator<Item = Call> {
+    let [.., bounding, _] = creds.caps.map(|caps| caps & allowed);
+    let dropped = (0..CAPABILITIES).filter(move |n| bounding >> n & 1 == 0);
+    dropped.map(|capability| prctl("PR_CAPBSET_DROP", libc::PR_CAPBSET_DROP, capability))
+}
+
+/// Has a thread that was root make `CAP_SYS_ADMIN` effective again, and give up all others.
+pub fn take_up_admin() -> Call {
+    const SYS_ADMIN: u64 = 1 << 21;
+    capset(SYS_ADMIN, SYS_ADMIN, 0)
+}
+
+/// Calls that give a thread of root's these ids and groups. It keeps its permitted capabilities.
+pub fn of_ids(creds: &CredsImage) -> Result<Vec<Call>, RestoreError> {
     let mut calls = Vec::new();
     if may_name_groups() {
         calls.push(set_groups(creds)?);
@@ -28,14 +49,18 @@ pub fn calls(creds: &CredsImage, allowed: u64) -> Result<Vec<Call>, RestoreError
     let [real, current, saved, files] = creds.gids.map(u64::from);
     calls.push(Call::must("setresgid", libc::SYS_setresgid, [real, current, saved, 0, 0, 0]));
     calls.push(Call::must("setfsgid", libc::SYS_setfsgid, [files, 0, 0, 0, 0, 0]));
-    for capability in (0..CAPABILITIES).filter(|n| bounding >> n & 1 == 0) {
-        calls.push(prctl("PR_CAPBSET_DROP", libc::PR_CAPBSET_DROP, capability));
-    }
-    // This keeps the permitted set over the change of ids. capset(2) below makes the set what it was.
+    // This keeps the permitted set over the change of ids. capset(2) makes the set what it was.
     calls.push(prctl("PR_SET_KEEPCAPS", libc::PR_SET_KEEPCAPS, 1));
     let [real, current, saved, files] = creds.uids.map(u64::from);
     calls.push(Call::must("setresuid", libc::SYS_setresuid, [real, current, saved, 0, 0, 0]));
     calls.push(Call::must("setfsuid", libc::SYS_setfsuid, [files, 0, 0, 0, 0, 0]));
+    Ok(calls)
+}
+
+/// Calls that set the capabilities and flags, which come after the ids.
+fn of_sets(creds: &CredsImage, allowed: u64) -> Vec<Call> {
+    let [inheritable, permitted, effective, _, ambient] = creds.caps.map(|caps| caps & allowed);
+    let mut calls = Vec::new();
     // Other secure bits need CAP_SETPCAP, which a user has not in effect by now. They come last, as one forbids ambient capabilities.
     let lent = if creds.securebits & !KEEP_CAPS == 0 { 0 } else { SETPCAP };
     calls.push(prctl("PR_SET_KEEPCAPS", libc::PR_SET_KEEPCAPS, (creds.securebits & KEEP_CAPS != 0).into()));
@@ -51,7 +76,7 @@ pub fn calls(creds: &CredsImage, allowed: u64) -> Result<Vec<Call>, RestoreError
     if creds.no_new_privs {
         calls.push(prctl("PR_SET_NO_NEW_PRIVS", libc::PR_SET_NO_NEW_PRIVS, 1));
     }
-    Ok(calls)
+    calls
 }
 
 /// Calls that take from a thread, which has the credentials `now`, the ids and capabilities that it had not `before`. They need no rights.

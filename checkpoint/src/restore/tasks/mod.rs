@@ -8,5 +8,6 @@ pub(super) mod seccomp;
 pub(super) mod signals;
 pub(super) mod threads;
 pub(super) mod timers;
+pub(super) mod user_namespace;
 pub(super) mod waits;
 pub(super) mod xstate;

@@ -96,7 +96,11 @@ pub fn set_threads(
 ) -> Result<(), RestoreError> {
     let credentials = |creds: &CredsImage| match options.credentials {
         Some(allowed) if born.is_none_or(|born| !born.has(creds, allowed)) => {
-            credentials::calls(creds, allowed)
+            if options.ids {
+                credentials::calls(creds, allowed)
+            } else {
+                Ok(credentials::of_capabilities(creds, allowed))
+            }
         }
         _ => Ok(Vec::new()),
     };

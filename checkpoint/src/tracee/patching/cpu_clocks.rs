@@ -4,6 +4,7 @@ use crate::bytes::auxiliary;
 use crate::image::{CpuTimesImage, ProcessImage};
 use crate::patches::cpu_clocks::{MOST_THREADS, TimeOffsets, VDSO_LEN};
 use crate::tracee::Tracee;
+use linux::namespaces::inner_id;
 use linux::proc;
 use nix::time::ClockId;
 use nix::unistd::Pid;
@@ -69,11 +70,6 @@ fn used_by_thread(tid: i32) -> Option<u64> {
     // The first number is the time on a CPU (Documentation/scheduler/sched-stats.rst).
     let text = proc::read(tid, "schedstat").ok()?;
     String::from_utf8_lossy(&text).split_ascii_whitespace().next()?.parse().ok()
-}
-
-/// The number of a task as the task itself sees it.
-fn inner_id(tid: i32) -> Option<i32> {
-    proc::status::Status::read(tid).ok()?.inner_id()
 }
 
 /// The address and the bytes of the vDSO that the program knows.

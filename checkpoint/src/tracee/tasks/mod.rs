@@ -305,7 +305,10 @@ pub fn block_all(tid: i32) -> Result<(), TraceeError> {
 }
 
 pub fn set_options(tid: i32, options: u64) -> Result<(), TraceeError> {
-    ptrace::set_options(tid, options).map_err(failed("PTRACE_SETOPTIONS", tid))
+    // The task's own filters must not act on injected calls. Suspending them is not allowed everywhere.
+    ptrace::set_options(tid, options | ptrace::O_SUSPEND_SECCOMP)
+        .or_else(|_| ptrace::set_options(tid, options))
+        .map_err(failed("PTRACE_SETOPTIONS", tid))
 }
 
 /// Lets go of a task that stands. If it runs after all, it is stopped first. A task of a firm pause goes back to that.

@@ -52,6 +52,16 @@ impl<'a> Call<'a> {
         self.shared.identity.assume(self.header.uid, self.header.gid)
     }
 
+    /// Acts for the caller from here on, in a call for which only the rights to these nodes count. Returns whether that gives it the
+    /// capabilities of a user namespace of its own.
+    pub fn assume_over(&self, nodes: &[&Node]) -> Answer<bool> {
+        let owner = |node: &&Node| Some(self.shared.devices.find(node.fd().ok()?.as_fd()).ok()?.stat().owner);
+        match self.shared.identity.over_files(nodes.iter().map(owner)) {
+            Some(rights) => rights.assume().map(|()| true).map_err(|_| Errno::EACCES),
+            None => self.assume().map(|()| false),
+        }
+    }
+
     /// The node that the request is about.
     pub fn node(&self) -> Answer<Arc<Node>> {
         self.shared.nodes.get(self.header.nodeid)

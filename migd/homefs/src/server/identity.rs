@@ -5,6 +5,7 @@
 //! a host can do at home what the job's user could, and no more.
 
 use linux::as_user::UserIds;
+use linux::namespaces::{PidNamespace, UserMaps};
 use linux::proc::status::Status;
 use linux::rights::Rights;
 use nix::errno::Errno;
@@ -13,14 +14,22 @@ use std::sync::Arc;
 
 /// Most ancestors of a process that are looked at.
 const MAX_PARENTS: usize = 1 << 12;
+/// `CAP_CHOWN`, `CAP_DAC_OVERRIDE`, `CAP_DAC_READ_SEARCH`, `CAP_FOWNER` and `CAP_FSETID`, which a user namespace has over its own files.
+const OF_FILES: u64 = 0x1f;
 
 #[derive(Debug, Default)]
 struct State {
     /// The rights of the job's processes, each once and the first one's first; empty: a request may name any ids.
     rights: Vec<Arc<Rights>>,
     deputy: Option<i32>,
-    /// The deputies of the whole subtree.
+    /// The deputies of the whole subtree, and the PIDs by which they and the hosts know them.
     family: Vec<i32>,
+    inner_family: Vec<i32>,
+    numbers: PidNamespace,
+    /// The ids of the job's user namespace, if it has one. Its capabilities then are not among `rights`.
+    maps: Option<UserMaps>,
+    /// The rights of such a job for the files whose ids it maps, if they are greater.
+    over_own_files: Option<Arc<Rights>>,
 }
 
 /// The rights of the job, and its deputies.
@@ -36,9 +45,12 @@ impl Identity {
         Identity { state: RwLock::default(), groups }
     }
 
-    pub fn set_deputy(&self, pid: i32) {
-        let mut state = self.state.write();
-        (state.deputy, state.family) = (Some(pid), vec![pid]);
+    pub fn set_deputy(&self, pid: i32, maps: Option<UserMaps>) {
+        {
+            let mut state = self.state.write();
+            (state.deputy, state.numbers, state.maps) = (Some(pid), PidNamespace::of(pid), maps);
+        }
+        self.set_family(vec![pid]);
     }
 
     /// Sets the rights of the job's processes. Returns whether they replace other ones.
@@ -54,8 +66,18 @@ impl Identity {
         if rights.is_empty() {
             return false;
         }
-        let before = std::mem::replace(&mut state.rights, rights);
-        !before.is_empty() && before != state.rights
+        let mut greater = None;
+        if state.maps.is_some() {
+            let capabilities = rights[0].capabilities & OF_FILES;
+            greater =
+                (capabilities != 0).then(|| Arc::new(Rights { capabilities, ..Rights::clone(&rights[0]) }));
+            rights.iter_mut().for_each(|one| Arc::make_mut(one).capabilities = 0);
+        }
+        let before = (
+            std::mem::replace(&mut state.rights, rights),
+            std::mem::replace(&mut state.over_own_files, greater),
+        );
+        !before.0.is_empty() && (&before.0, &before.1) != (&state.rights, &state.over_own_files)
     }
 
     /// Whether all processes of the subtree are known to have the same rights.
@@ -69,7 +91,29 @@ impl Identity {
     }
 
     pub fn set_family(&self, pids: Vec<i32>) {
-        self.state.write().family = pids;
+        let mut state = self.state.write();
+        state.inner_family = pids.iter().filter_map(|&pid| state.numbers.inner(pid)).collect();
+        state.family = pids;
+    }
+
+    /// The PIDs by which hosts know the deputies.
+    pub fn inner_family(&self) -> Vec<i32> {
+        self.state.read().inner_family.clone()
+    }
+
+    /// The PID namespace of the deputies.
+    pub fn numbers(&self) -> PidNamespace {
+        self.state.read().numbers.clone()
+    }
+
+    /// The rights of a job that has capabilities in a user namespace of its own, if these count for files with all of these owners.
+    /// No thread of home's can enter that namespace, so it takes them for one request.
+    pub fn over_files(&self, mut owners: impl Iterator<Item = Option<(u32, u32)>>) -> Option<Arc<Rights>> {
+        let (rights, maps) = {
+            let state = self.state.read();
+            (state.over_own_files.clone()?, state.maps.clone()?)
+        };
+        owners.all(|owner| owner.is_some_and(|owner| maps.cover(owner))).then_some(rights)
     }
 
     /// The deputy's process id, if it is known.

@@ -111,6 +111,17 @@ impl HomeView {
     ///
     /// Raises this process' limit of open descriptors, since each node holds one. Must run as root, to act for others.
     pub fn new(root: OwnedFd, groups: Vec<u32>, token: [u8; 16]) -> io::Result<Arc<HomeView>> {
+        HomeView::start(std::process::id() as i32, root, groups, token)
+    }
+
+    /// Like [`HomeView::new`], for the root of a process that may have mounts of its own.
+    pub fn of_process(pid: i32, root: OwnedFd, token: [u8; 16]) -> io::Result<Arc<HomeView>> {
+        let has_mounts = linux::namespaces::Namespaces::of(pid).has_own("mnt");
+        HomeView::start(if has_mounts { pid } else { std::process::id() as i32 }, root, Vec::new(), token)
+    }
+
+    /// `among`: a process that has the mounts below `root`.
+    fn start(among: i32, root: OwnedFd, groups: Vec<u32>, token: [u8; 16]) -> io::Result<Arc<HomeView>> {
         thread_kick::prepare()?;
         let fd_cache = FdCache::new(crate::allow_descriptors()?);
         let flags = OFlag::O_PATH | OFlag::O_DIRECTORY | OFlag::O_CLOEXEC;
@@ -130,7 +141,7 @@ impl HomeView {
             intents: Default::default(),
             places: Default::default(),
             moves: moved::Moves::new()?,
-            leases: Leases::new(),
+            leases: Leases::new(among),
             lost_data: Default::default(),
             last_removal: Default::default(),
             mapped: Default::default(),
@@ -138,7 +149,7 @@ impl HomeView {
             journal: Default::default(),
         });
         let (view, watched) = (Arc::new(HomeView { shared: Arc::clone(&shared) }), Arc::downgrade(&shared));
-        let events = shared.leases.events();
+        let events = shared.leases.events(among);
         linux::threads::spawn("home-leases", move || attend(&watched, &events))?;
         linux::threads::spawn("home-poll", move || streams::run_poller(&shared))?;
         Ok(view)
@@ -148,7 +159,7 @@ impl HomeView {
     /// reading from a terminal. Call this again when the process has been home, where its ids may have changed.
     pub fn set_deputy(&self, pid: i32) -> io::Result<()> {
         let creds = Status::read(pid)?.credentials(0).ok_or(io::ErrorKind::InvalidData)?;
-        self.shared.identity.set_deputy(pid);
+        self.shared.identity.set_deputy(pid, linux::namespaces::UserMaps::of(pid)?);
         self.set_rights([Rights::of(&creds)]);
         Ok(())
     }
@@ -156,9 +167,10 @@ impl HomeView {
     /// Sets the process ids of the deputies of a subtree. A terminal may be used if one of them is in its foreground.
     pub fn set_family(&self, pids: Vec<i32>) {
         // Another process may get the PID of one that has ended.
-        let ended = self.shared.identity.family().into_iter().filter(|pid| !pids.contains(pid));
-        ended.for_each(|pid| drop(self.take_directory(pid)));
+        let before = self.shared.identity.inner_family();
         self.shared.identity.set_family(pids);
+        let now = self.shared.identity.inner_family();
+        before.into_iter().filter(|pid| !now.contains(pid)).for_each(|pid| drop(self.take_directory(pid)));
     }
 
     /// Sets the rights of all processes of the subtree. A request names only a user and a group, so these must tell them apart.

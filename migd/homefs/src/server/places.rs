@@ -92,7 +92,7 @@ impl HomeView {
     /// Forgets the working directories that hosts have told. Those of the deputies are found by their names until a host tells them
     /// again. To be called before a host is ordered to freeze its guests.
     pub fn await_directories(&self) {
-        let family = self.shared.identity.family();
+        let family = self.shared.identity.inner_family();
         let mut directories = self.shared.places.directories.lock();
         directories.retain(|thread, _| family.contains(thread));
         directories.values_mut().for_each(|directory| *directory = None);
@@ -121,9 +121,8 @@ pub(super) fn open(shared: &Shared, goal: Goal) -> Answer<OwnedFd> {
             if let Some(told) = shared.places.directories.lock().get(&thread) {
                 return told.as_ref().ok_or(Errno::ENOENT)?.try_clone().map_err(|_| Errno::EMFILE);
             }
-            if !shared.identity.is_related(thread) {
-                return Err(Errno::ENOENT);
-            }
+            let thread = shared.identity.numbers().outer(thread).filter(|&it| shared.identity.is_related(it));
+            let thread = thread.ok_or(Errno::ENOENT)?;
             let directory = own_directory(thread)?;
             let found = shared.devices.find(directory.as_fd())?;
             let mut shown = shared.places.shown.lock();

@@ -71,6 +71,7 @@ impl Thread {
     pub fn new() -> std::io::Result<Thread> {
         rights::assume_own();
         nix::sched::unshare(CloneFlags::CLONE_FS)?;
+        linux::namespaces::see_joined_groups()?;
         SigSet::from_iter([Signal::SIGPIPE, Signal::SIGTTIN, Signal::SIGTTOU, Signal::SIGXFSZ])
             .thread_block()?;
         thread_kick::accept()?;

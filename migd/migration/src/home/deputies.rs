@@ -1,4 +1,4 @@
-//! Signals and stops of the deputies at home, which are passed on to their guests.
+//! Signals and stops of the deputies at home, which are passed on to their guests. Both are named by their inner PIDs.
 
 use super::Home;
 use crate::job::Place;
@@ -19,7 +19,7 @@ impl Home {
         self.job.may_hold_signals(true);
         self.unended
             .retain(|(host, _)| matches!(&self.job.place, Place::Away(away) if away.host.number == *host));
-        let pids = if let Place::Away(away) = &self.job.place { away.pids() } else { Vec::new() };
+        let pids = if let Place::Away(away) = &self.job.place { away.inner_pids() } else { Vec::new() };
         for pid in pids {
             if self.attend(pid)? {
                 return Ok(true);
@@ -27,6 +27,7 @@ impl Home {
         }
         let is_done = self.attend_witnesses();
         if let Place::Away(away) = &self.job.place {
+            self.job.top.tell_outer_pids(away);
             self.job.may_hold_signals(away.members.iter().any(|member| member.deputy.has_news()));
         }
         Ok(is_done)
@@ -38,9 +39,10 @@ impl Home {
         for _ in 0..256 {
             let Place::Away(away) = &mut self.job.place else { return Ok(false) };
             let Away { host, members, family, .. } = &mut **away;
-            let Some(member) = members.iter_mut().find(|member| member.deputy.pid() == pid) else {
+            let Some(member) = members.iter_mut().find(|member| member.inner_pid() == pid) else {
                 return Ok(false);
             };
+            let outer = member.deputy.pid();
             if member.deputy.is_killed() {
                 return Ok(self.end_killed(pid, "its deputy was killed"));
             }
@@ -49,7 +51,7 @@ impl Home {
                 Ok(Some(event)) => event,
                 Ok(None) => return Ok(false),
                 Err(error) => {
-                    note_loss(pid, &error);
+                    note_loss(outer, &error);
                     return Ok(self.end_killed(pid, "the deputy is gone"));
                 }
             };
@@ -68,7 +70,7 @@ impl Home {
                     self.job.view.iter().for_each(|view| view.tell_changes());
                     let is_noted = self.resources.checkpoints.note_signal(&self.job, pid, &info);
                     let Place::Away(away) = &mut self.job.place else { return Ok(false) };
-                    let is_passed = self.job.witnesses.pass_signal(away, pid, &info);
+                    let is_passed = self.job.witnesses.pass_signal(away, outer, &info);
                     let host = away.host.clone();
                     match away.member(pid) {
                         Some(member) if is_passed => member.deputy.resume()?,
@@ -80,11 +82,11 @@ impl Home {
                     }
                 }
                 // The stop is over already. Its SIGCONT may have reached the guest with that of its group.
-                DeputyEvent::Stopped(_) if checkpoint::tracee::is_continued(pid) => {}
+                DeputyEvent::Stopped(_) if checkpoint::tracee::is_continued(outer) => {}
                 DeputyEvent::Stopped(signal) => {
                     let is_news = member.stopping != Some(signal);
                     member.stopped(host, signal);
-                    if let Some(group) = process::process_group(pid).filter(|_| is_news) {
+                    if let Some(group) = process::process_group(outer).filter(|_| is_news) {
                         self.job.witnesses.pass_uncaught(away, group, libc::SIGSTOP);
                     }
                 }
@@ -99,10 +101,9 @@ impl Home {
     /// them. `true`: the shepherd's work is done.
     fn attend_threads(&mut self, pid: i32) -> anyhow::Result<bool> {
         let Place::Away(away) = &mut self.job.place else { return Ok(false) };
-        let Some(at) = away.members.iter().position(|member| member.deputy.pid() == pid) else {
-            return Ok(false);
-        };
+        let Some(at) = away.place_of(pid) else { return Ok(false) };
         let member = &mut away.members[at];
+        let outer = member.deputy.pid();
         member.looked = Instant::now();
         member.pass_settings(&away.host);
         let tids = member.deputy.threads_with_signals(THREADS_LIMIT);
@@ -130,7 +131,7 @@ impl Home {
                 Ok(false)
             }
             Err(error) => {
-                note_loss(pid, &error);
+                note_loss(outer, &error);
                 away.host.kill_guest(Some(pid));
                 Ok(self.none_left("the deputy is gone"))
             }

@@ -1,4 +1,4 @@
-//! The end of a guest, of a deputy, or of a host.
+//! The end of a guest, of a deputy, or of a host. Processes are named by their inner PIDs.
 
 use super::Home;
 use crate::job::deputies::{Member, end_deputy};
@@ -20,12 +20,12 @@ const LAST_PAGES_LIMIT: Duration = Duration::from_mins(1);
 impl Home {
     /// Ends the deputy of a guest that has ended, in the same way.
     pub fn guest_ended(&mut self, pid: i32, status: i32) -> anyhow::Result<bool> {
-        self.unended.retain(|(_, deputy)| deputy.pid() != pid);
+        self.unended.retain(|(_, deputy)| deputy.inner_pid() != pid);
         let Place::Away(away) = &mut self.job.place else { return Ok(true) };
         let (node, is_member) = (away.host.name.clone(), away.member(pid).is_some());
         // A SIGKILL from home ends the deputy first, although this thread may not have heard of that yet.
-        let is_spared = || checkpoint::tracee::goes_on(pid);
-        let is_killed = pid == self.job.args.pid && is_member && status == libc::SIGKILL && is_spared();
+        let is_spared = || checkpoint::tracee::goes_on(self.job.top.pid);
+        let is_killed = pid == self.job.top.inner && is_member && status == libc::SIGKILL && is_spared();
         if is_killed
             && self
                 .resources
@@ -39,8 +39,7 @@ impl Home {
         // The deputy takes its time to end, and the guest's parent may have said already that the locks are free.
         let locked = away.member(pid).map(|member| Vec::from_iter(member.carried.locked.clone()));
         let _ = crate::resources::locks::home::unlock(away, pid, &locked.unwrap_or_default());
-        let (at, last) =
-            (away.members.iter().position(|member| member.deputy.pid() == pid), away.members.len() == 1);
+        let (at, last) = (away.place_of(pid), away.members.len() == 1);
         if last && at.is_some() {
             self.release();
         }
@@ -68,10 +67,10 @@ impl Home {
         if away.host.number != connection {
             return false;
         }
-        let first = self.job.args.pid;
+        let first = self.job.top.pid;
         if self.emptied == Some(connection) && away.members.iter().all(|one| one.deputy.pid() != first) {
             // The others were forked away. Home was making their deputies when they ended.
-            let left = away.pids();
+            let left = away.inner_pids();
             return left.into_iter().rev().any(|pid| self.guest_ended(pid, 0).unwrap_or(true));
         }
         let detail = format!("node {}, where it ran, was lost: {why}", away.host.name);
@@ -90,7 +89,7 @@ impl Home {
         // A host that is still there throws its guests away.
         away.host.link.close();
 
-        notice::lost(self.job.args.pid, self.job.args.stderr, detail, self.resources.checkpoints.advice());
+        notice::lost(self.job.top.pid, self.job.args.stderr, detail, self.resources.checkpoints.advice());
         let lives =
             |(_, end): &&(i32, OwnedFd)| linux::fd::events_now(end.as_fd(), libc::POLLIN as u16) == Ok(0);
         let lost_job =
@@ -107,8 +106,11 @@ impl Home {
     /// start the program again as soon as it does. `true`: the shepherd's work is done.
     pub fn end_killed(&mut self, pid: i32, detail: &str) -> bool {
         let Place::Away(away) = &self.job.place else { return false };
-        let (pids, has_mapped) = (away.pids(), self.job.may_write_unseen());
-        let is_over = pids.iter().all(|&other| other == pid || !has_mapped && !goes_on(other));
+        let has_mapped = self.job.may_write_unseen();
+        let is_over = away
+            .members
+            .iter()
+            .all(|other| other.inner_pid() == pid || !has_mapped && !goes_on(other.deputy.pid()));
         // SIGKILL takes nothing from a file that a process has written through memory.
         let has_ended = (has_mapped || !is_over) && self.await_end(pid);
         if is_over {
@@ -125,8 +127,9 @@ impl Home {
     /// Puts the end of a killed deputy off if it has locks: its guest's last writes may come when a cut is over.
     fn keep_locks_of(&mut self, pid: i32) {
         let Place::Away(away) = &mut self.job.place else { return };
-        let has_locks =
-            |one: &Member| one.deputy.pid() == pid && !Locks::of(pid, &one.carried.locked).is_empty();
+        let has_locks = |one: &Member| {
+            one.inner_pid() == pid && !Locks::of(one.deputy.pid(), &one.carried.locked).is_empty()
+        };
         if let Some(at) = away.members.iter().position(has_locks) {
             self.unended.push((away.host.number, away.members.remove(at).deputy));
         }
@@ -192,7 +195,7 @@ impl Home {
         const LAST_WORD_WITHIN: std::time::Duration = std::time::Duration::from_millis(200);
         let Place::Away(away) = &mut self.job.place else { return self.none_left(detail) };
         self.job.witnesses.pass_kills(away);
-        away.members.retain(|member| member.deputy.pid() != pid);
+        away.members.retain(|member| member.inner_pid() != pid);
         away.host.kill_guest(Some(pid));
 
         let link = away.host.link.clone();

@@ -18,6 +18,7 @@ use crate::job::host_link::HostLink;
 use crate::job::{Event, HomeArgs, Job, SILENCE_LIMIT};
 use crate::title;
 use linux::fd::pidfd_open;
+use linux::namespaces::Namespaces;
 use linux::proc::status::Status;
 use linux::statx::statx;
 use machine::process;
@@ -46,6 +47,7 @@ struct Surroundings {
     /// Mount and inode.
     root: (u64, u64),
     clocks: Option<Vec<u8>>,
+    namespaces: Namespaces,
     terminal: Option<String>,
     pid_max: i32,
 }
@@ -58,6 +60,7 @@ impl Surroundings {
             ids: ["Uid", "Gid", "Groups"].map(|key| status.numbers(key)),
             root: (root.stx_mnt_id, root.stx_ino),
             clocks: linux::proc::link(pid, "ns/time").ok(),
+            namespaces: Namespaces::of(pid),
             terminal: linux::pty::controlling(pid),
             pid_max: process::pid_max(),
         })
@@ -178,7 +181,7 @@ impl Home {
 
     /// The host of the vacant sandbox, which has been told who comes. `None`: the process needs another sandbox.
     pub fn vacant_sandbox(&mut self, node: &TargetNode, how: MoveParams) -> Option<HostLink> {
-        let (pid, host) = (self.job.args.pid, self.reuse.host.take()?);
+        let (pid, host) = (self.job.top.pid, self.reuse.host.take()?);
         let fits = host.name == node.name
             && how.manner.stop
             && self

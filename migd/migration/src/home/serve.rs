@@ -83,7 +83,9 @@ impl Home {
             if question.traits.follows_closes {
                 self.catch_up_with_closes();
             }
-            let asked = Asked { pid, id, question, host, view: &view };
+            // The guest that is named may have ended, and no process has the number 0.
+            let asked =
+                Asked { pid: self.job.top.numbers.outer(pid).unwrap_or(0), id, question, host, view: &view };
             self.resources
                 .each()
                 .find_map(|resource| resource.answer(&mut self.job, &asked))

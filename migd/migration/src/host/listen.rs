@@ -66,6 +66,9 @@ impl Host {
                     Event::Message(signal @ ToHost::Kill { .. }) => self.guests.take_signal(signal),
                     Event::Message(ToHost::AskStops(number)) => self.guests.ask_stops(number),
                     Event::Message(ToHost::HaveDeputies { pids }) => self.guests.new_deputies.extend(pids),
+                    Event::Message(ToHost::OuterPids(pids)) => {
+                        self.guests.outer_pids = pids.into_iter().collect()
+                    }
                     Event::Message(_) | Event::Order(_) => {}
                     Event::Pulled(pulled) => self.arrival.pulled = Some(pulled),
                 }

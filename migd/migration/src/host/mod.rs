@@ -204,6 +204,10 @@ impl Host {
             }
             Event::Message(ToHost::NothingKept) => self.guests.forget_writes(),
             Event::Message(ToHost::HaveDeputies { pids }) => self.guests.new_deputies.extend(pids),
+            Event::Message(ToHost::OuterPids(pids)) => {
+                self.guests.outer_pids = pids.into_iter().collect();
+                self.guests.tell_daemon("running");
+            }
             Event::Message(ToHost::Names { host, domain }) => {
                 if let Some(sandbox) = &mut self.guests.sandbox {
                     sandbox.rename(host, domain)?;

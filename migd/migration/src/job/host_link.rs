@@ -9,6 +9,7 @@ use cluster_key::ClusterKey;
 use cluster_key::preamble::{Preamble, PreambleKind};
 use homefs::server::Work;
 use homefs::{HomeView, Wire};
+use linux::namespaces::in_first_network;
 use parking_lot::Mutex;
 use std::io::{self, Write};
 use std::net::{SocketAddr, TcpStream};
@@ -81,7 +82,7 @@ struct Dial {
 
 impl Dial {
     fn dial(&self, kind: PreambleKind, limit: Duration) -> io::Result<TcpStream> {
-        let mut stream = TcpStream::connect_timeout(&self.address, limit)?;
+        let mut stream = in_first_network(|| TcpStream::connect_timeout(&self.address, limit))?;
         stream.write_all(&Preamble { kind, token: self.token }.to_bytes())?;
         Ok(stream)
     }

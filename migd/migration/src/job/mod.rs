@@ -9,8 +9,11 @@ pub mod objects;
 pub mod record;
 pub mod rest;
 pub mod retained;
+pub mod top;
 pub mod whole_job;
 
+use self::deputies::Member;
+use self::top::Top;
 use crate::error::MoveError;
 use crate::inbox::Inbox;
 use crate::rights::Users;
@@ -103,8 +106,10 @@ pub struct Job {
     /// Names the hidden directory of the view.
     pub token: [u8; 16],
     pub place: Place,
-    /// PIDs of the processes that moved last, or are away.
+    pub top: Top,
+    /// Outer PIDs of the processes that moved last, or are away ([`Job::set_pids`]).
     pub pids: Vec<i32>,
+    pub inner_pids: Vec<i32>,
     /// The number of the last move or checkpoint.
     pub epoch: u64,
     pub users: Users,
@@ -124,6 +129,8 @@ pub struct Job {
 impl Job {
     pub fn new(args: HomeArgs, inbox: Inbox<Event>, daemon: ControlServer<HomeEvent>) -> Job {
         Job {
+            top: Top::unknown(args.pid),
+            inner_pids: Vec::new(),
             args,
             inbox,
             put_off: VecDeque::new(),
@@ -141,6 +148,12 @@ impl Job {
             needs_home: None,
             last_host: None,
         }
+    }
+
+    /// Notes the outer PIDs of the processes that move, or are away.
+    pub fn set_pids(&mut self, pids: Vec<i32>) {
+        self.inner_pids = pids.iter().filter_map(|&pid| self.top.numbers.inner(pid)).collect();
+        self.pids = pids;
     }
 
     pub fn set_plan(&mut self, plan: Plan, due_in: Duration) {
@@ -193,12 +206,12 @@ impl Job {
 
     /// The first process of the subtree. If that has ended away, it is the oldest one that it has left in the background.
     pub fn first_pid(&self) -> i32 {
-        let Place::Away(away) = &self.place else { return self.args.pid };
+        let Place::Away(away) = &self.place else { return self.top.pid };
         let pids = away.pids();
-        pids.first().copied().filter(|_| !pids.contains(&self.args.pid)).unwrap_or(self.args.pid)
+        pids.first().copied().filter(|_| !pids.contains(&self.top.pid)).unwrap_or(self.top.pid)
     }
 
-    /// The deputies whose parents are no deputies, and whose status somebody may await. A build has further orphans all the time:
+    /// Inner PIDs of the deputies whose parents are no deputies, and whose status somebody may await. A build has further orphans all the time:
     /// programs that have ended together, of which home has heard only the parent's end so far.
     pub fn tops(&self) -> Vec<i32> {
         let Place::Away(away) = &self.place else { return Vec::new() };
@@ -206,7 +219,7 @@ impl Job {
         let is_top = |pid: &i32| process::parent(*pid).is_some_and(|parent| !pids.contains(&parent));
         let first = self.first_pid();
         let awaited = away.members.iter().filter(|member| !member.forked || member.deputy.pid() == first);
-        awaited.map(|member| member.deputy.pid()).filter(is_top).collect()
+        awaited.filter(|member| is_top(&member.deputy.pid())).map(Member::inner_pid).collect()
     }
 
     /// Whether the guests can write files without a request: through memory, or in a shared folder.
@@ -242,7 +255,7 @@ impl Job {
 
     /// Whether a host has reported the ends of all guests. It closes its link after that.
     pub fn all_have_ended(&self, host: u64) -> bool {
-        !self.pids.is_empty() && self.pids.iter().all(|&pid| self.has_ended_at(host, pid))
+        !self.inner_pids.is_empty() && self.inner_pids.iter().all(|&pid| self.has_ended_at(host, pid))
     }
 
     /// Whether a host has reported the end of a guest during the freeze.

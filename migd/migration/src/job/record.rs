@@ -1,6 +1,7 @@
 //! The record of where a process runs. Writing it is the commit.
 
 use crate::error::MoveError;
+use linux::namespaces::PidNamespace;
 use serde::{Deserialize, Serialize};
 use std::path::{Path, PathBuf};
 use std::{fs, io};
@@ -67,15 +68,16 @@ pub fn commit(path: &Path, record: &Record) -> io::Result<()> {
 
 /// The PIDs for a record: those of the deputies, and of the processes that are about to get one. A PID that is in use is a
 /// stranger's, or a deputy's already.
-pub fn with_new(mut deputies: Vec<i32>, new: impl Iterator<Item = i32>) -> Vec<i32> {
-    deputies.extend(new.filter(|pid| !Path::new(&format!("/proc/{pid}")).exists()));
+/// Nobody knows the outer PIDs that processes of another namespace will get.
+pub fn with_new(mut deputies: Vec<i32>, numbers: &PidNamespace, new: impl Iterator<Item = i32>) -> Vec<i32> {
+    deputies.extend(new.filter(|pid| numbers.is_ours() && !Path::new(&format!("/proc/{pid}")).exists()));
     deputies
 }
 
 /// Names deputies in the record before they are made. The daemon ends them if the shepherd dies.
-pub fn name(path: &Path, deputies: Vec<i32>, new: impl Iterator<Item = i32>) -> io::Result<()> {
+pub fn name(path: &Path, pids: Vec<i32>) -> io::Result<()> {
     let record = read(path).ok_or(io::ErrorKind::NotFound)?;
-    commit(path, &Record { pids: with_new(deputies, new), ..record })
+    commit(path, &Record { pids, ..record })
 }
 
 /// The record of a process, if it has one.

@@ -45,7 +45,7 @@ impl Job {
     pub fn give_back(&mut self, is_meant: impl Fn(&Member) -> bool) {
         let Place::Away(away) = &mut self.place else { return };
         for member in std::mem::take(&mut away.members) {
-            let pid = member.deputy.pid();
+            let (pid, inner) = (member.deputy.pid(), member.inner_pid());
             if !is_meant(&member) {
                 away.members.push(member);
                 continue;
@@ -54,7 +54,7 @@ impl Job {
                 Ok(member) => away.members.push(Member { kept_until: None, ..member }),
                 Err(error) => {
                     deputies::note_loss(pid, &error);
-                    away.host.kill_guest(Some(pid));
+                    away.host.kill_guest(Some(inner));
                 }
             }
         }
@@ -62,7 +62,7 @@ impl Job {
 
     /// Remembers the host from which the process has come home, with its pages armed.
     pub fn remember(&mut self, host: HostLink, tracking: Tracking, manner: Manner) {
-        let pid = self.args.pid;
+        let pid = self.top.pid;
         host.link.set_patience(super::SILENCE_LIMIT);
         self.view.iter().for_each(|view| view.close_nodes());
         let until = Instant::now() + Duration::from_millis(manner.keep_ms);
@@ -77,7 +77,7 @@ impl Job {
     pub fn forget_last_host(&mut self) {
         if let Some(LastHost { host, tracking, .. }) = self.last_host.take() {
             host.link.close();
-            live::disarm(self.args.pid, tracking);
+            live::disarm(self.top.pid, tracking);
         }
         self.view = None;
     }

@@ -1,6 +1,7 @@
 //! Facts about a process before and during a move, gathered without stopping it.
 
 pub mod confinement;
+pub mod containers;
 pub mod shareable;
 
 use crate::rights;
@@ -9,6 +10,9 @@ use checkpoint::dump::sockets::moving;
 use checkpoint::image::{FilesImage, ProcessImage};
 use checkpoint::inspect::sockets::staying;
 use checkpoint::inspect::{self, InventoryError, Rules};
+use linux::namespaces::{
+    Namespaces, PidNamespace, UserMaps, inner_group, inner_id, inner_parent, inner_session,
+};
 use linux::proc::status::{Stat, Status};
 use shareable::Shareable;
 use std::collections::BTreeSet;
@@ -29,9 +33,6 @@ const FREEZE_MS_PER_GIB: u64 = 25;
 /// Pauses before processes that have a blocker are looked at again, ms.
 const LOOK_AGAIN_MS: [u64; 3] = [5, 20, 50];
 
-const RESTORED: &str =
-    "it has gone on from a checkpoint, and has namespaces of its own for its PIDs or clocks";
-
 /// Whether a process is `migckpt restore`, which stands for the processes that it has restored.
 pub fn is_restorer(pid: i32) -> bool {
     let command = linux::proc::read(pid, "cmdline").unwrap_or_default();
@@ -42,10 +43,6 @@ pub fn is_restorer(pid: i32) -> bool {
 
 /// Advice for the user about blockers.
 pub fn advice(blockers: &[Blocker]) -> String {
-    if blockers.iter().any(|blocker| blocker.what == RESTORED) {
-        return "let it end on this node, or take a checkpoint and go on from it on another one: `mosctl checkpoint`, \
-                `mosrun -R`".into();
-    }
     inspect::advice(blockers.iter().map(|blocker| blocker.kind.as_str()), Rules::Homed)
 }
 
@@ -67,9 +64,7 @@ pub(crate) fn inspect(
     let look = if freezes_next { inspect::inspect_tree_quickly } else { inspect::inspect_tree };
     let mut found = look(pid, Rules::Homed, relatives)?;
     let mut blockers = of_all(pid, &found);
-    if blockers.iter().any(|blocker| blocker.kind == "namespace") && is_restorer(pid) {
-        return Ok((found, vec![Blocker { kind: "namespace".into(), what: RESTORED.into() }]));
-    }
+
     for pause_ms in LOOK_AGAIN_MS {
         if blockers.is_empty() {
             break;
@@ -88,7 +83,9 @@ fn of_all(root: i32, found: &Inventories) -> Vec<Blocker> {
     let mut out = of_each(root, each);
     let creds: Vec<_> =
         found.iter().filter_map(|&(pid, _)| Some((pid, Status::read(pid).ok()?.credentials(0)?))).collect();
-    out.extend(rights::blockers(creds.iter().map(|(pid, creds)| (*pid, creds))));
+    let users = UserMaps::of(root).ok().flatten();
+    out.extend(rights::blockers(creds.iter().map(|(pid, creds)| (*pid, creds)), users.as_ref()));
+    out.extend(named(containers::blockers(root)));
     out
 }
 
@@ -130,6 +127,7 @@ pub fn blockers_for_hosts(images: &[ProcessImage]) -> Vec<Blocker> {
     let of_image = |image: &ProcessImage| {
         let (pid, mut found) = (image.pid, named(inspect::proc_files::of_image(image)));
         found.extend(named(inspect::urings::blockers(&image.files, &image.mm.vmas)));
+        found.extend(named(inspect::filters::blocker(image, &images[0]).into_iter().collect()));
         if image.threads.iter().any(|thread| thread.apart.ended.is_some()) {
             let what = "its first thread has ended, and the others run on".into();
             found.push(Blocker { kind: "kernel".into(), what });
@@ -156,6 +154,22 @@ pub struct Look {
 
 /// Looks at a process and its descendants, before a move or for `migrate --explain`. `relatives` are the other processes of their job.
 pub fn explain(
+    pid: i32,
+    to: &str,
+    relatives: &[i32],
+    guest_group: Option<&std::path::Path>,
+) -> Result<Look, InventoryError> {
+    let pid = containers::behind_restorers(pid);
+    let (namespaces, look) = (Namespaces::of(pid), || look_at(pid, to, relatives, guest_group));
+    if namespaces.are_ours() {
+        return look();
+    }
+    // The kernel lists only the sockets and segments of the caller's namespaces.
+    let joined = linux::threads::aside("container", || namespaces.join(pid).map(|()| look()));
+    joined.flatten().map_err(|source| InventoryError::Io { pid, source })?
+}
+
+fn look_at(
     pid: i32,
     to: &str,
     relatives: &[i32],
@@ -205,17 +219,27 @@ pub fn predicted_freeze_ms(bytes: u64) -> u64 {
     FIXED_FREEZE_MS + bytes.saturating_mul(FREEZE_MS_PER_GIB) / (1 << 30)
 }
 
-/// How a process is related, and its ancestors, outermost first. A process whose session's leader is none of
+/// How a process is related in its own PID namespace.
+pub(crate) fn inner_ids(pid: i32) -> Option<ProcessIds> {
+    let (ppid, pgid, sid) = (inner_parent(pid)?, inner_group(pid)?, inner_session(pid)?);
+    Some(ProcessIds { pid: inner_id(pid)?, ppid, pgid, sid })
+}
+
+/// How a process is related in its own PID namespace, and its ancestors there, outermost first. A process whose session's leader is none of
 /// them has that leader put before it, dead or alive: a session is joined only by a fork.
 pub fn relations(pid: i32) -> Option<(ProcessIds, Vec<ProcessIds>)> {
     const MOST: usize = 32;
+    let numbers = PidNamespace::of(pid);
     let ids = |pid| {
+        if !numbers.is_ours() {
+            return inner_ids(pid);
+        }
         let stat = Stat::read(pid).ok()?;
         let [ppid, pgid, sid] = [4, 5, 6].map(|field| stat.number(field).map(|number| number as i32));
         Some(ProcessIds { pid, ppid: ppid?, pgid: pgid?, sid: sid? })
     };
     let root = ids(pid)?;
-    let of_one = |last: &ProcessIds| ids(last.ppid).filter(|ids| ids.pid > 1);
+    let of_one = |last: &ProcessIds| ids(numbers.outer(last.ppid)?).filter(|ids| ids.pid > 1);
     let mut line: Vec<ProcessIds> = std::iter::successors(Some(root), of_one).take(MOST).collect();
     line.reverse();
     let mut ancestors: Vec<ProcessIds> = Vec::with_capacity(line.len());

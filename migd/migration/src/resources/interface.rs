@@ -19,7 +19,8 @@ use std::time::Instant;
 use wire::parcel::Parcel;
 use wire::session::Reply;
 
-/// A resource at home. Its hooks run in the shepherd's main thread, in this order.
+/// A resource at home. Its hooks run in the shepherd's main thread, in this order. In those before [`HomeSide::answer`], images
+/// have outer PIDs ([`crate::job::top`]).
 #[allow(unused_variables)]
 pub trait HomeSide {
     /// The processes still run, and are about to leave home. `found` is empty if the daemon has seen nothing of note in them.
@@ -118,7 +119,7 @@ pub trait HostSide: Handler {
 
 /// A guest's question that has reached home.
 pub struct Asked<'a> {
-    /// A guest that has a deputy: the caller, or a relative of it.
+    /// The outer PID of a deputy: the caller's, or that of a relative.
     pub pid: i32,
     pub id: u64,
     pub question: &'a Parcel,

@@ -9,14 +9,14 @@
 
 use super::numbering::Numbering;
 use anyhow::{Context, Result};
-use nix::fcntl::{AT_FDCWD, OFlag, OpenHow, ResolveFlag, openat2};
+use nix::fcntl::{AT_FDCWD, OFlag, OpenHow, ResolveFlag, open, openat2};
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use nix::sys::stat::{Mode, SFlag, makedev, mknod};
 use nix::unistd::dup2_stdin;
 use std::ffi::OsStr;
 use std::fs::{self, DirBuilder, File};
 use std::io::ErrorKind;
-use std::os::fd::{AsFd, AsRawFd, BorrowedFd};
+use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::{DirBuilderExt, symlink};
 use std::path::{Component, Path, PathBuf};
@@ -103,8 +103,10 @@ pub fn proc_of(init: i32) -> PathBuf {
 pub fn enter(stage: &Stage, numbering: &mut Numbering, setup: &Setup) -> Result<()> {
     numbering.begin(&stage.proc, setup)?;
     bind_from_home(stage, setup)?;
+    cover_in_proc(stage, &setup.covered)?;
     for (directory, name) in [(&stage.dev, "dev"), (&stage.proc, "proc")] {
-        mount(Some(directory), &stage.root.join(name), NONE, MsFlags::MS_MOVE, NONE)
+        place(&stage.root, name)
+            .and_then(|at| mount(Some(directory), &path_of(&at), NONE, MsFlags::MS_MOVE, NONE))
             .with_context(|| format!("cannot put /{name} into home's tree"))?;
     }
     std::env::set_current_dir(&stage.root).context("cannot enter home's tree")?;
@@ -162,26 +164,54 @@ fn fill_dev(dev: &Path) -> Result<()> {
 
 /// Puts into `/dev` what comes from home: the terminal, and the directory of shared memory.
 fn bind_from_home(stage: &Stage, setup: &Setup) -> Result<()> {
-    let (dev, shm) = (&stage.dev, stage.root.join("dev/shm"));
+    let dev = &stage.dev;
     // Each stat(2) would be one more way home.
-    if linux::file_identity::of(&shm).is_ok_and(|found| found.is(libc::S_IFDIR)) {
+    let is_folder =
+        |at: &OwnedFd| linux::file_identity::of(&path_of(at)).is_ok_and(|it| it.is(libc::S_IFDIR));
+    if let Some(shm) = place(&stage.root, "dev/shm").ok().filter(is_folder) {
         fs::create_dir(dev.join("shm")).context("cannot make /dev/shm")?;
-        bind(&shm, &dev.join("shm"))?;
+        bind(&path_of(&shm), &dev.join("shm"))?;
     }
     // A pseudo-terminal is made at home, where the first request to it takes the guest. In containers, the name is a link.
-    let is_there =
-        |path: &PathBuf| fs::read_link(path).is_err_and(|error| error.kind() == ErrorKind::InvalidInput);
     if let Some(ptmx) =
-        ["dev/ptmx", "dev/pts/ptmx"].map(|name| stage.root.join(name)).into_iter().find(is_there)
+        ["dev/ptmx", "dev/pts/ptmx"].into_iter().find_map(|name| place(&stage.root, name).ok())
     {
         File::create(dev.join("ptmx")).context("cannot make /dev/ptmx")?;
-        bind(&ptmx, &dev.join("ptmx"))?;
+        bind(&path_of(&ptmx), &dev.join("ptmx"))?;
     }
     match &setup.terminal {
         Some((path, handle)) => bind_terminal(stage, path, &homefs::token_path(&setup.token, *handle)),
         // Without a controlling terminal, opening `/dev/tty` must fail with ENXIO, as at home.
         None => device(&dev.join("tty"), 5, 0),
     }
+}
+
+/// Puts over names in the sandbox's `/proc` what the guests' container has there.
+fn cover_in_proc(stage: &Stage, names: &[String]) -> Result<()> {
+    for name in names {
+        // This kernel may lack the file.
+        if let Ok(over) = place(&stage.proc, name) {
+            let cover = place(&stage.root, &format!("proc/{name}"));
+            bind(
+                &path_of(&cover.with_context(|| format!("cannot find home's /proc/{name}"))?),
+                &path_of(&over),
+            )?;
+        }
+    }
+    Ok(())
+}
+
+/// Opens a place below a folder, past no link. An ordinary user may own the mounts of home's tree, and a link there would lead
+/// into the host's.
+fn place(folder: &Path, name: &str) -> nix::Result<OwnedFd> {
+    let flags = OFlag::O_PATH | OFlag::O_CLOEXEC;
+    let resolve = ResolveFlag::RESOLVE_BENEATH | ResolveFlag::RESOLVE_NO_SYMLINKS;
+    openat2(open(folder, flags, Mode::empty())?, name, OpenHow::new().flags(flags).resolve(resolve))
+}
+
+/// A path of such a place, until PID 1 leaves the host's tree.
+fn path_of(place: &OwnedFd) -> PathBuf {
+    PathBuf::from(format!("/proc/self/fd/{}", place.as_raw_fd()))
 }
 
 fn device(at: &Path, major: u64, minor: u64) -> Result<()> {

@@ -15,10 +15,7 @@ pub fn person_of(tid: i32) -> (u32, u32) {
     (effective("Uid").unwrap_or(u32::MAX), effective("Gid").unwrap_or(u32::MAX))
 }
 
-/// The number that a thread or process of this node has in its own PID namespace.
-pub fn inner_id(tid: i32) -> Option<i32> {
-    Status::read(tid).ok()?.inner_id()
-}
+pub use linux::namespaces::inner_id;
 
 /// The bytes at an address of the caller's.
 pub fn bytes_at(call: &Call, at: u64, length: usize) -> Result<Vec<u8>, Errno> {

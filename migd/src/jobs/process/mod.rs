@@ -91,6 +91,7 @@ pub struct Process {
     pub(super) is_starting: bool,
     /// When the last checkpoint of the process' subtree ended, or the process was first seen.
     pub(super) checkpointed: Instant,
+    pub(super) is_enclosed: bool,
     leads_terminal: bool,
     terminal_ms: Option<u64>,
 }
@@ -116,6 +117,7 @@ impl Process {
             was_looked_for: false,
             is_starting: false,
             checkpointed: Instant::now(),
+            is_enclosed: false,
             leads_terminal: false,
             terminal_ms: None,
         }
@@ -149,6 +151,11 @@ impl Process {
     /// Whether the process is still `mosrun`, and not yet the program of its job.
     pub fn is_starting(&self) -> bool {
         self.is_starting
+    }
+
+    /// Whether its parent keeps namespaces for it, and so cannot move with it.
+    pub fn is_enclosed(&self) -> bool {
+        self.is_enclosed
     }
 
     /// Whether the process is the shell in which its user types.

@@ -1,8 +1,8 @@
 //! Rows of the feature table about processes.
 
 use super::{
-    Feature, GUEST_VIEW, Instead, JOBS, LEADERS, MOVED_TREES, OPEN_FILES, ORDINARY_USER, PROGRAMS, Refused,
-    SHARES, TREE, TREES, TREES_EDGES, VICTIMS, Yes,
+    CONTAINERS, Feature, GUEST_VIEW, Instead, JOBS, LEADERS, MOVED_TREES, OPEN_FILES, ORDINARY_USER,
+    PROGRAMS, Refused, SHARES, TREE, TREES, TREES_EDGES, VICTIMS, Yes,
 };
 
 pub const FEATURES: &[Feature] = &[
@@ -31,7 +31,12 @@ pub const FEATURES: &[Feature] = &[
         "with a process outside the tree it is refused, and where neither parent nor sibling shares it",
     ),
     ("32-bit programs", Refused(TREE, "it is a 32-bit program"), Refused(TREE, "it is a 32-bit program"), ""),
-    ("containers", Refused(TREE, "namespace (a container?)"), Refused(TREE, "namespace (a container?)"), ""),
+    (
+        "containers",
+        Refused(TREE, "namespace (a container?)"),
+        Yes(CONTAINERS, "a_container_of_bubblewrap_moves"),
+        "see [containers](containers.md)",
+    ),
     (
         "another root (chroot)",
         Yes(OPEN_FILES, "another_root"),

@@ -1,8 +1,8 @@
 //! Rows of the feature table about threads, registers and settings.
 
 use super::{
-    Feature, INSTALL, Instead, MOVED, OTHER_CPUS, PROGRAMS, RIGHTS, Refused, SANDBOXES, SHARES, Same, TRAITS,
-    TREE, VDSO, VICTIMS, Yes,
+    CONTAINERS, Feature, INSTALL, Instead, MOVED, OTHER_CPUS, PROGRAMS, RIGHTS, Refused, SANDBOXES, SHARES,
+    Same, TRAITS, TREE, VDSO, VICTIMS, Yes,
 };
 
 pub const FEATURES: &[Feature] = &[
@@ -83,8 +83,8 @@ pub const FEATURES: &[Feature] = &[
     (
         "seccomp filters, of threads too; strict mode",
         Yes(VICTIMS, "seccomp_filters"),
-        Refused(TREE, "it has a seccomp filter of its own"),
-        "one that asks a supervisor is a blocker",
+        Yes(CONTAINERS, "seccomp_filters_hold_wherever_the_job_is"),
+        "one that asks a supervisor is a blocker; migrate refuses [some more](containers.md#what-stays-at-home)",
     ),
     (
         "a Landlock sandbox (`xz` since 5.6)",

@@ -103,14 +103,17 @@ fn a_job_that_has_gone_on_from_a_checkpoint_gets_further_ones() {
         for to in a b c; do
             mosrun -J $to -A 200ms -N 99 -C $to $what >>out 2>>err </dev/null &
             until [ -e $to/*/000004.json ] || grep 'no checkpoints' -A1 err; do sleep 0.05; done
-            [ $to != c ] || migrate job:c node2 2>&1 | grep -c 'from a checkpoint, and\|next: let it end'
+            if [ $to != a ]; then
+                migrate job:$to node2 >/dev/null || exit 1; last=$(ls $to/*/*.json | wc -l)
+                until [ $(ls $to/*/*.json | wc -l) -gt $((last + 1)) ] || grep 'no checkpoints' -A1 err; do sleep 0.05; done
+            fi
             mosctl kill -s KILL job:$to >/dev/null; wait; while pgrep -f '[/]srv/pipeline$' >/dev/null; do sleep 0.05; done
             what="-R $to"
         done
         mosrun -I c | grep -c migckpt; touch end; mosrun -R c && seq $(wc -l <out) | cmp - out"#;
     lab.put("generations", script);
-    assert_eq!(lab.sh_as(&lab.user(), "node1", "bash /srv/generations").ok(), "2\n0\n");
-    assert_eq!(lab.sh("node1", "rm -r /srv/w/*; bash /srv/generations").ok(), "2\n0\n");
+    assert_eq!(lab.sh_as(&lab.user(), "node1", "timeout 300 bash /srv/generations").ok(), "0\n");
+    assert_eq!(lab.sh("node1", "rm -r /srv/w/*; timeout 300 bash /srv/generations").ok(), "0\n");
 }
 
 #[test]

@@ -97,18 +97,19 @@ impl State {
 }
 
 impl Leases {
-    pub fn new() -> Leases {
+    /// `among`: a process that has the mounts of the files.
+    pub fn new(among: i32) -> Leases {
         Leases(Mutex::new(State {
             grantor: Grantor::default(),
-            watches: Watches::new(),
+            watches: Watches::new(among),
             recalls: Vec::new(),
             evicted: Instant::now(),
         }))
     }
 
     /// The means to wait for events without the lock.
-    pub fn events(&self) -> Events {
-        self.0.lock().watches.events()
+    pub fn events(&self, among: i32) -> Events {
+        self.0.lock().watches.events(among)
     }
 
     /// The lease for what is found of a node next. `None`: the node cannot be watched.

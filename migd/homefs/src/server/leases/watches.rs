@@ -92,8 +92,8 @@ impl Event {
 pub struct Events(Option<(OwnedFd, File)>);
 
 impl Events {
-    fn with(inotify: Option<OwnedFd>) -> Events {
-        Events(inotify.zip(File::open("/proc/self/mountinfo").ok()))
+    fn with(inotify: Option<OwnedFd>, among: i32) -> Events {
+        Events(inotify.zip(File::open(format!("/proc/{among}/mountinfo")).ok()))
     }
 
     /// Whether there are events, and whether the mounts have changed since the last call.
@@ -124,11 +124,11 @@ pub struct Watches {
 
 impl Watches {
     /// Without an instance of inotify(7), nothing is watched.
-    pub fn new() -> Watches {
+    pub fn new(among: i32) -> Watches {
         let inotify = new_inotify()
             .inspect_err(|error| tracing::warn!(%error, "hosts can keep nothing of this job's files"));
         Watches {
-            events: Events::with(inotify.ok()),
+            events: Events::with(inotify.ok(), among),
             by_node: LruCache::unbounded(),
             by_descriptor: HashMap::default(),
             limit: WatchLimit::default(),
@@ -136,8 +136,8 @@ impl Watches {
     }
 
     /// A second set of descriptors. A poll of the mounts takes their event from its own descriptor only.
-    pub fn events(&self) -> Events {
-        Events::with(self.events.0.as_ref().and_then(|(inotify, _)| inotify.try_clone().ok()))
+    pub fn events(&self, among: i32) -> Events {
+        Events::with(self.events.0.as_ref().and_then(|(inotify, _)| inotify.try_clone().ok()), among)
     }
 
     pub fn count(&self) -> usize {

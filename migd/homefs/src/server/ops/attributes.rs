@@ -60,7 +60,7 @@ pub fn outwait_deputy<T>(change: impl Fn() -> Answer<T>) -> Answer<T> {
 pub fn setattr(call: &mut Call<'_>, set: SetattrIn) -> Answer<Outcome> {
     let (node, all) = (call.node()?, call.shared.descriptors.as_fd());
     let (name, has) = (number(node.fd()?), |bits| set.valid & bits != 0);
-    call.assume()?;
+    call.assume_over(&[&node])?;
     if has(fattr::SIZE) {
         let size = i64::try_from(set.size).map_err(|_| Errno::EFBIG)?;
         match has(fattr::FH) {
@@ -145,7 +145,7 @@ fn access(call: &Call<'_>, node: &Node, mask: AccessFlags) -> Answer<()> {
 
 /// Whether the caller may access the node in this way. The thread's own ids are those that the guest's kernel wants checked.
 pub fn check_access(call: &Call<'_>, node: &Node, mask: AccessFlags) -> Answer<()> {
-    call.assume()?;
+    call.assume_over(&[node])?;
     nix::unistd::faccessat(&call.shared.descriptors, number(node.fd()?).as_str(), mask, AtFlags::AT_EACCESS)
 }
 
@@ -166,7 +166,7 @@ fn xattr_name(r: &mut Reader<'_>) -> Answer<CString> {
 fn read_xattr(call: &mut Call<'_>, node: &Node, request: Request<'_>) -> Answer<()> {
     let (mut r, file) = (Reader(request.body), number(node.fd()?));
     let size = r.parse::<XattrIn>()?.size as usize;
-    call.assume()?;
+    call.assume_over(&[node])?;
     let room = call.thread.payload.room(size.min(XATTR_MAX));
     let length = match request.header.opcode {
         op::GETXATTR => xattr::get(&file.path(), &xattr_name(&mut r)?, room),
@@ -181,8 +181,9 @@ fn read_xattr(call: &mut Call<'_>, node: &Node, request: Request<'_>) -> Answer<
 
 /// Makes a SETXATTR or a REMOVEXATTR.
 pub fn change_xattr(call: &mut Call<'_>, request: Request<'_>) -> Answer<()> {
-    let (mut r, file) = (Reader(request.body), number(call.node()?.fd()?));
-    call.assume()?;
+    let node = call.node()?;
+    let (mut r, file) = (Reader(request.body), number(node.fd()?));
+    call.assume_over(&[&node])?;
     if request.header.opcode == op::REMOVEXATTR {
         return xattr::remove(&file.path(), &xattr_name(&mut r)?).map_err(errno_of);
     }

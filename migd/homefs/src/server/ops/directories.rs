@@ -34,7 +34,7 @@ pub fn open(call: &mut Call<'_>, OpenIn { flags, .. }: OpenIn) -> Answer<Outcome
         Some(handle) => shared.handles.open(call.connection.id, handle)?.opened(),
         None => {
             let lease = shared.leases.begin(&node, Object::attributes(node.id));
-            call.assume()?;
+            call.assume_over(&[&node])?;
             let flags = OFlag::from_bits_truncate(flags as i32) & (OFlag::O_NOATIME | OFlag::O_NONBLOCK);
             let file = shared.reopen(node.fd()?, flags | OFlag::O_DIRECTORY)?;
             if lease.is_some() {

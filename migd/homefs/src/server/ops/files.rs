@@ -69,7 +69,7 @@ pub fn open(call: &mut Call<'_>, open: OpenIn) -> Answer<Done> {
     if open.executes() {
         attributes::check_access(call, &node, AccessFlags::X_OK)?;
     }
-    call.assume()?;
+    call.assume_over(&[&node])?;
     let reopen = |flags| attributes::outwait_deputy(|| shared.reopen(node.fd()?, flags));
     let file = match open.executes() || flags.contains(OFlag::O_NONBLOCK) {
         true => reopen(flags)?,

@@ -29,7 +29,7 @@ pub fn lookup(call: &mut Call<'_>, name: &[u8]) -> Answer<Outcome> {
     if let Some(entry) = places::step(call, folder.id, name)? {
         return Ok(Outcome::Entry(entry));
     }
-    call.assume()?;
+    call.assume_over(&[&folder])?;
     if let Purpose::Automount { enters } = call.hints.purpose {
         // The wish for a folder makes the kernel mount.
         let found = find(call, &folder, name, if enters { OFlag::O_DIRECTORY } else { OFlag::empty() })?;

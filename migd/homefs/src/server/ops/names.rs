@@ -14,7 +14,7 @@ use nix::unistd::UnlinkatFlags;
 /// Makes a SYMLINK, MKNOD, MKDIR or LINK.
 pub fn make(call: &mut Call<'_>, request: Request<'_>) -> Answer<Entry> {
     let (folder, name) = (call.node()?, request.names()?[0].1);
-    call.assume()?;
+    call.assume_over(&[&folder])?;
     match request.header.opcode {
         op::SYMLINK => {
             let mut r = Reader(request.body);
@@ -28,7 +28,9 @@ pub fn make(call: &mut Call<'_>, request: Request<'_>) -> Answer<Entry> {
         }
         op::LINK => {
             // The file is named by its link in /proc: AT_EMPTY_PATH would need a capability that is given up for a user.
-            let old = number(call.shared.nodes.get(request.arguments()?)?.fd()?);
+            let old = call.shared.nodes.get(request.arguments()?)?;
+            call.assume_over(&[&folder, &old])?;
+            let old = number(old.fd()?);
             nix::unistd::linkat(
                 &call.shared.descriptors,
                 old.as_str(),
@@ -84,7 +86,7 @@ pub fn remove(call: &mut Call<'_>, request: Request<'_>) -> Answer<()> {
     } else {
         UnlinkatFlags::NoRemoveDir
     };
-    call.assume()?;
+    call.assume_over(&[&folder])?;
     nix::unistd::unlinkat(folder.fd()?, name, flag).map(|()| call.shared.last_removal.note())
 }
 
@@ -92,7 +94,7 @@ pub fn rename(call: &mut Call<'_>, request: Request<'_>) -> Answer<()> {
     let [(from, old), (to, new)] = request.names()?[..] else { return Err(Errno::EINVAL) };
     let (from, to) = (call.shared.nodes.get(from)?, call.shared.nodes.get(to)?);
     let flags = RenameFlags::from_bits(request.rename_flags()?).ok_or(Errno::EINVAL)?;
-    call.assume()?;
+    call.assume_over(&[&from, &to])?;
     nix::fcntl::renameat2(from.fd()?, old, to.fd()?, new, flags)?;
     call.shared.last_removal.note();
     // The host's kernel moves directories by itself.

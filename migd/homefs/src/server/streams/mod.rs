@@ -341,7 +341,10 @@ fn patiently(
 fn background(call: &Call<'_>, handle: &Handle, wants: Wants) -> Option<i32> {
     let device = handle.stream()?.terminal?;
     let deputies = call.shared.identity.family();
-    job_control::background_group(&deputies, call.hints.group, device, handle.file.as_fd(), wants)
+    // A group that home does not have yet is in the background.
+    let group =
+        call.hints.group.map(|it| call.shared.identity.numbers().outer_group(it, &deputies).unwrap_or(-1));
+    job_control::background_group(&deputies, group, device, handle.file.as_fd(), wants)
 }
 
 /// A way to do a call on a stream without waiting.
@@ -435,7 +438,8 @@ pub fn send(
     (uid, gid): (u32, u32),
 ) -> Answer<usize> {
     let ((uid, gid), mut family) = (shared.identity.squash(uid, gid), shared.identity.family());
-    family.sort_by_key(|&pid| pid != owner);
+    let owner = shared.identity.numbers().outer(owner);
+    family.sort_by_key(|&pid| Some(pid) != owner);
     let mut results = family
         .into_iter()
         .map(|pid| socket_message::send(socket, data, &[], &[], Some([pid as u32, uid, gid])));

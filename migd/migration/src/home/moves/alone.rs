@@ -26,7 +26,7 @@ use wire::session::ToHost;
 
 /// Has a host make the task of the process as it was welcomed, if that is of use. Returns how the task is related.
 pub fn order_task(job: &Job, host: &HostLink, params: MoveParams) -> Option<ProcessIds> {
-    let is_of_use = params.manner.stop && !params.is_restless && tree::children(job.args.pid).is_empty();
+    let is_of_use = params.manner.stop && !params.is_restless && tree::children(job.top.pid).is_empty();
     let ids = host.welcomed().filter(|_| is_of_use)?;
     host.tell(&ToHost::ComesAlone).ok().map(|()| ProcessIds { ppid: 0, ..ids })
 }
@@ -50,7 +50,7 @@ pub fn announce_alone(
             view.tell_changes();
             let vmas = mappings::of_text(pid, maps).map_err(MoveError::failed)?;
             let program = linux::proc::link(pid, "exe").unwrap_or_default();
-            rounds::outline(out, pid, &Outline { vmas, program }).map_err(MoveError::failed)?;
+            rounds::outline(out, ids.pid, &Outline { vmas, program }).map_err(MoveError::failed)?;
         }
         (Some(_), ..) => {}
         (None, maps, _) => {
@@ -58,7 +58,7 @@ pub fn announce_alone(
             if let Some(maps) = maps {
                 let vmas = linux::proc::maps::parse(maps);
                 let ranges: Vec<_> = vmas.iter().map(|vma| (vma.start, vma.end)).collect();
-                rounds::alone(out, pid, &ranges).map_err(MoveError::failed)?;
+                rounds::alone(out, ids.pid, &ranges).map_err(MoveError::failed)?;
             }
         }
     }

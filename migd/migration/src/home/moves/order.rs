@@ -5,6 +5,7 @@ use super::limit::Limit;
 use super::{MoveParams, held_away, out, over, push, retained};
 use crate::error::MoveError;
 use crate::home::Home;
+use crate::job::top::Top;
 use crate::job::{Event, Place};
 use api::move_options::{Manner, PostCopy};
 use checkpoint::inspect::tree;
@@ -32,9 +33,12 @@ pub fn order_move(
     if let Place::Away(away) = &mut home.job.place {
         away.members.iter_mut().for_each(|member| member.pass_settings(&away.host));
     }
+    let found =
+        if matches!(home.job.place, Place::Home) && target.is_some() { find_top(home) } else { Ok(()) };
     let result = match (&home.job.place, target) {
         // The move was called off, or its time was over, before its turn had come.
         _ if home.moves.limit.check().is_err() => home.moves.limit.check().map(|()| MoveFigures::default()),
+        _ if let Err(error) = found => Err(error),
         (Place::Home, Some(node)) => {
             let back = retained::goes_back(&mut home.job, &node, params)
                 .or_else(|| Some((home.vacant_sandbox(&node, params)?, Default::default())));
@@ -68,12 +72,12 @@ pub fn order_move(
         }
         (Place::Away(away), Some(node)) => {
             let (source, pids) = (away.host.clone(), away.pids());
-            home.job.pids = pids;
+            home.job.set_pids(pids);
             over::move_over(home, id, source, &node, params)
         }
         (Place::Away(away), None) => {
             let (source, pids) = (away.host.clone(), away.pids());
-            home.job.pids = pids;
+            home.job.set_pids(pids);
             held_away::bring_home(home, id, &source, params)
         }
         (Place::Home, None) if !tree::lives(home.job.args.pid) => Err(MoveError::Ended),
@@ -107,7 +111,7 @@ pub fn order_move(
                 Place::Home | Place::Gone => home.job.args.name.clone(),
             };
             if let Place::Away(away) = &home.job.place {
-                home.job.pids = away.pids();
+                home.job.set_pids(away.pids());
                 figures.direct_folders = home.job.folders.clone();
                 figures.through_home = home.resources.folders.through_home.clone();
             }
@@ -138,6 +142,20 @@ pub fn order_move(
     }
 }
 
+/// Finds the process that leaves, and its namespaces. It may have entered others since it was last here.
+fn find_top(home: &mut Home) -> Result<(), MoveError> {
+    let first = home.job.args.pid;
+    let top = Top::join(first)
+        .map_err(|error| MoveError::while_("entering its namespaces", error).or_ended(first))?;
+    if home.job.last_host.is_some()
+        && (top.pid, &top.namespaces) != (home.job.top.pid, &home.job.top.namespaces)
+    {
+        home.job.forget_last_host();
+    }
+    home.job.top = top;
+    Ok(())
+}
+
 /// Corrects the reason for a failed move by what has become of the process since.
 fn in_truth(home: &Home, error: MoveError) -> MoveError {
     let is_lost = match &home.job.place {
@@ -149,7 +167,7 @@ fn in_truth(home: &Home, error: MoveError) -> MoveError {
             .any(|event| matches!(event, Event::Lost(connection, _) if *connection == away.host.number)),
         Place::Home | Place::Gone => home.is_lost,
     };
-    let has_ended = matches!(&home.job.place, Place::Away(away) if home.job.has_ended_at(away.host.number, home.job.args.pid));
+    let has_ended = matches!(&home.job.place, Place::Away(away) if home.job.has_ended_at(away.host.number, home.job.top.inner));
     match error {
         MoveError::Failed(_) | MoveError::Node(_) if has_ended => MoveError::Ended,
         MoveError::Failed(why) | MoveError::Node(why) if is_lost => MoveError::Lost(why),

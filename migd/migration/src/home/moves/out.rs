@@ -28,6 +28,7 @@ use checkpoint::dump::sockets::moving::Passed;
 use checkpoint::dump::tree::FrozenTree;
 use checkpoint::image::ProcessImage;
 use checkpoint::inspect::{self, Rules};
+use linux::namespaces::Namespaces;
 use linux::rights::Rights;
 use linux::time_namespace::Offsets;
 use machine::process;
@@ -57,7 +58,7 @@ pub fn move_out(
     home.job.progress(id, "preparing", 0, 0);
     let epoch = home.job.next_epoch();
     let keeps = manner.keep_ms > 0 && !manner.stop && !dry_run && home.moves.keeping.room.is_there();
-    let clocks = Offsets::of(home.job.args.pid).ok();
+    let clocks = Offsets::of(home.job.top.pid).ok();
     let (back, known) = back.unzip();
     // A vacant sandbox makes the task while this node looks at the process.
     let looks_later = back.is_some() && manner.stop;
@@ -69,11 +70,11 @@ pub fn move_out(
         Ok(prepared) => prepared,
         Err(error) => {
             home.job.view = None;
-            return (Place::Home, Err(error.or_ended(home.job.args.pid)));
+            return (Place::Home, Err(error.or_ended(home.job.top.pid)));
         }
     };
-    host.notify(HomeMachine::of(home.job.args.pid, node));
-    linux::socket_group::choose(confinement::other_group(home.job.args.pid));
+    host.notify(HomeMachine::of(home.job.top.pid, node));
+    linux::socket_group::choose(confinement::other_group(home.job.top.pid));
     let mut out = Out {
         move_state: MoveState::new(id, epoch, params),
         task: alone::order_task(&home.job, &host, params),
@@ -104,7 +105,7 @@ pub fn move_out(
         Outcome::Moved if !members.is_empty() => {
             let family = images.iter().map(|image| image.pid).collect();
             let rest = leaving.filter(Leaving::has_pages).map(Rest::here);
-            let away = Away { host, members, family, objects, rest };
+            let away = Away { host, members, family, numbers: home.job.top.numbers.clone(), objects, rest };
             return (Place::Away(Box::new(away)), Ok(move_state.made()));
         }
         Outcome::Failed => Place::Home,
@@ -118,7 +119,7 @@ pub fn move_out(
     record::remove(&home.job.args.record);
     match move_state.not_made() {
         Err(MoveError::Ended) => (Place::Gone, Err(MoveError::Ended)),
-        result => (place, result.map_err(|error| error.or_ended(home.job.args.pid))),
+        result => (place, result.map_err(|error| error.or_ended(home.job.top.pid))),
     }
 }
 
@@ -143,7 +144,7 @@ fn look(home: &Home, params: MoveParams) -> Result<Inventories, MoveError> {
     }
     let relatives = &home.resources.sockets.relatives;
     let (found, blockers) =
-        preflight::inspect(home.job.args.pid, relatives, params.manner.stop).map_err(MoveError::failed)?;
+        preflight::inspect(home.job.top.pid, relatives, params.manner.stop).map_err(MoveError::failed)?;
     if blockers.is_empty() { Ok(found) } else { Err(MoveError::Blocked(blockers)) }
 }
 
@@ -228,7 +229,7 @@ impl Phases for Out {
 
     fn commit(&mut self, home: &mut Home) -> Vec<HomeEvent> {
         if let Some(((departure, _), view)) = self.departure.as_mut().zip(home.job.view.as_ref()) {
-            departure.mark(view, &self.images);
+            departure.mark(view, &self.images, &home.job.pids);
         }
         home.job.view.iter().for_each(|view| view.let_guests_run(self.host.view_connection));
         let deputies = self.images.iter().map(|image| (image.pid, false)).collect();
@@ -290,7 +291,7 @@ impl Out {
     }
 
     fn failed(&mut self, home: &mut Home, error: MoveError) -> Vec<HomeEvent> {
-        let error = error.or_ended(home.job.args.pid);
+        let error = error.or_ended(home.job.top.pid);
         if let Some(heard) = home.reason_of_target(self.parties(), &error, self.move_state.is_frozen()) {
             return vec![self.move_state.heard(heard)];
         }
@@ -306,7 +307,7 @@ impl Out {
     fn send_ahead(&mut self, home: &mut Home) -> Result<(), MoveError> {
         let MoveState { id, epoch, manner, .. } = self.move_state;
         home.job.progress(id, "pre-copy", 0, 0);
-        let pid = home.job.args.pid;
+        let pid = home.job.top.pid;
         // The process runs all the while, so a link that is cut may come back.
         let (link, credits) = (self.host.link.clone(), self.host.credits.clone());
         let out = ImageWriter::new(link, credits, epoch, SILENCE_LIMIT);
@@ -327,7 +328,7 @@ impl Out {
         leaving: &mut Leaving,
         all: &[Candidate],
     ) -> Result<(), MoveError> {
-        for &Candidate { pid, .. } in all {
+        for &Candidate { pid, ids, .. } in all {
             let Some(program) =
                 linux::proc::link(pid, "exe").ok().filter(|name| !name.ends_with(b" (deleted)"))
             else {
@@ -336,7 +337,7 @@ impl Out {
             // Relatives have open files in common, which are told apart only when all of them are frozen.
             let files = if all.len() == 1 { carry::files_ahead(&home.job) } else { None };
             let (files, ahead) = files.unwrap_or_default();
-            rounds::files(leaving.parts()?.1, &FilesAhead { pid, files, program })
+            rounds::files(leaving.parts()?.1, &FilesAhead { pid: ids.pid, files, program })
                 .map_err(MoveError::failed)?;
             self.ahead.extend(ahead);
         }
@@ -351,7 +352,7 @@ impl Out {
         }
         let page_streams =
             Outbound::start(page_streams, Pace::new(manner.bytes_per_sec)).map_err(MoveError::failed)?;
-        let (slower, mut throttle) = (leaving.parts()?.0.slower(), Throttle::new(home.job.args.pid));
+        let (slower, mut throttle) = (leaving.parts()?.0.slower(), Throttle::new(home.job.top.pid));
         let mut attend = || {
             throttle.attend(slower.get()).map_err(io::Error::other)?;
             home.moves.limit.check().map_err(io::Error::other)
@@ -377,8 +378,8 @@ impl Out {
         if let Some((_, kept)) = &mut self.departure {
             *kept = objects;
         }
-        home.job.pids = images.iter().map(|image| image.pid).collect();
-        home.job.users = Users::of(images.iter().map(|image| &image.creds));
+        home.job.set_pids(self.tree.iter().flat_map(FrozenTree::pids).collect());
+        home.job.users = Users::of(images.iter().map(|image| &image.creds), home.job.top.users.is_some());
         linux::socket_group::introduce(home.job.users.people());
         self.images = images;
         Ok(())
@@ -386,11 +387,14 @@ impl Out {
 
     fn send_frozen(&mut self, home: &mut Home, leaving: &mut Leaving) -> Result<Sent, MoveError> {
         let begun = Instant::now();
-        let tree = self.tree.insert(FrozenTree::freeze(home.job.args.pid)?);
+        let tree = self.tree.insert(FrozenTree::freeze(home.job.top.pid)?);
         let stop_us = begun.elapsed().as_micros() as u64;
         record::check_others(&home.job.args.record, home.job.args.pid, &tree.pids())?;
-        if Offsets::of(home.job.args.pid).ok() != self.clocks {
+        if Offsets::of(home.job.top.pid).ok() != self.clocks {
             return Err(MoveError::Failed("it has just entered another time namespace".into()));
+        }
+        if let Some(kind) = Namespaces::of(home.job.top.pid).differences(&home.job.top.namespaces).next() {
+            return Err(MoveError::Failed(format!("it has just entered another {kind} namespace")));
         }
         if self.move_state.manner.stop {
             alone::announce_alone(&home.job, leaving.parts()?.1, tree, self.task)?;
@@ -399,6 +403,7 @@ impl Out {
             home.job.progress(self.move_state.id, "copying", 0, 0);
         }
         let mut node = FromHome {
+            pids: tree.pids(),
             home,
             target: &self.host,
             ahead: &self.ahead,
@@ -416,7 +421,7 @@ impl Out {
         let carried = std::mem::take(&mut self.carried);
         for ((tracee, image), carried) in tree.into_tracees().into_iter().zip(&self.images).zip(carried) {
             let misses_some = self.leaving.as_ref().is_some_and(|leaving| leaving.has_pages_of(image.pid));
-            let kept_until = (self.keeps && !misses_some && self.followed.contains(&image.pid))
+            let kept_until = (self.keeps && !misses_some && self.followed.contains(&tracee.pid()))
                 .then(|| Instant::now() + Duration::from_millis(self.move_state.manner.keep_ms));
             let parked = match kept_until {
                 _ if misses_some => Deputy::park_whole(tracee, image),
@@ -446,7 +451,7 @@ fn settle(
 ) -> Result<(), MoveError> {
     let (memory, out) = leaving.parts()?;
     let stays = |one: &Candidate| home.job.view.as_ref().is_some_and(|view| view.works_where_shown(one.pid));
-    match memory.may_settle().then(|| Candidate::all_at_home(home.job.args.pid)).flatten() {
+    match memory.may_settle().then(|| Candidate::all_at_home(home.job.top.pid)).flatten() {
         Some(now) if now.iter().all(stays) => memory.settle(out, &now, attend).map_err(MoveError::failed),
         _ => Ok(()),
     }
@@ -454,6 +459,8 @@ fn settle(
 
 /// Home as the source of a move.
 struct FromHome<'a> {
+    /// Outer PIDs of the frozen processes.
+    pids: Vec<i32>,
     home: &'a mut Home,
     target: &'a HostLink,
     ahead: &'a Ahead,
@@ -461,9 +468,30 @@ struct FromHome<'a> {
     carried: &'a mut Vec<Carried>,
 }
 
+impl FromHome<'_> {
+    /// Gives the images outer PIDs while resources work on them, as these look at the processes in `/proc`.
+    fn with_outer_pids<T>(
+        &mut self,
+        images: &mut [ProcessImage],
+        work: impl FnOnce(&mut Home, &mut [ProcessImage]) -> T,
+    ) -> T {
+        let mut others = self.pids.clone();
+        let mut swap = |images: &mut [ProcessImage]| {
+            images
+                .iter_mut()
+                .zip(&mut others)
+                .for_each(|(image, other)| std::mem::swap(&mut image.pid, other))
+        };
+        swap(images);
+        let done = work(self.home, images);
+        swap(images);
+        done
+    }
+}
+
 impl SourceNode for FromHome<'_> {
     fn relations(&self) -> Option<Vec<Candidate>> {
-        Candidate::all_at_home(self.home.job.args.pid)
+        Candidate::all_at_home(self.home.job.top.pid)
     }
 
     fn work_where_shown(&self, pids: &[i32]) -> bool {
@@ -471,42 +499,46 @@ impl SourceNode for FromHome<'_> {
     }
 
     fn read_sockets(&mut self, tree: &mut FrozenTree, images: &mut [ProcessImage]) -> Result<(), MoveError> {
-        self.home.resources.sockets.leave_sockets(images)?;
+        self.with_outer_pids(images, |home, images| home.resources.sockets.leave_sockets(images))?;
         let read = tree.read_sockets(images, Waiting::ListedAndLeft, Passed::Refused);
         read.map(drop).map_err(|error| MoveError::while_("reading its sockets", error))
     }
 
     fn translate(&mut self, tree: &mut FrozenTree, images: &mut [ProcessImage]) -> Result<(), MoveError> {
-        for image in images.iter_mut().filter(|image| image.creds.no_new_privs) {
-            image.supplement.is_confined = process::is_confined(image.pid);
+        for (image, &pid) in images.iter_mut().zip(&self.pids).filter(|(image, _)| image.creds.no_new_privs) {
+            image.supplement.is_confined = process::is_confined(pid);
         }
         // The deputies keep this setting, and their signals reach the guests.
         images.iter_mut().flat_map(|image| &mut image.threads).for_each(|thread| thread.pdeathsig = 0);
         affinity::leave_home(images);
         let mut blockers = preflight::blockers_for_hosts(images);
         blockers.extend(preflight::of_each(
-            self.home.job.args.pid,
+            self.home.job.top.pid,
             inspect::new_surroundings(tree.pids(), Rules::Homed),
         ));
-        blockers.extend(rights::blockers(images.iter().map(|image| (image.pid, &image.creds))));
+        let creds = self.pids.iter().copied().zip(images.iter().map(|image| &image.creds));
+        blockers.extend(rights::blockers(creds, self.home.job.top.users.as_ref()));
         if !blockers.is_empty() {
             return Err(MoveError::Blocked(blockers));
         }
 
-        let Home { resources, job, .. } = &mut *self.home;
-        resources.each().try_for_each(|resource| resource.leave(job, images))?;
+        self.with_outer_pids(images, |Home { resources, job, .. }, images| {
+            resources.each().try_for_each(|resource| resource.leave(job, images))
+        })?;
         carry::choose_pipes(images);
         tree.read_pipes(images).map_err(|error| MoveError::while_("reading its pipes", error))
     }
 
     fn name_files(&mut self, images: &mut [ProcessImage], objects: &mut [Object]) -> Result<(), MoveError> {
-        let Home { resources, job, .. } = &mut *self.home;
-        resources.each().try_for_each(|resource| resource.hold(job, images))?;
-        *self.carried = resources.files.carry_out(job, images, objects, self.ahead)?;
-        resources.each().try_for_each(|resource| resource.seal(job, self.target, images))?;
+        let (ahead, target) = (self.ahead, self.target);
+        *self.carried = self.with_outer_pids(images, |Home { resources, job, .. }, images| {
+            resources.each().try_for_each(|resource| resource.hold(job, images))?;
+            let carried = resources.files.carry_out(job, images, objects, ahead)?;
+            resources.each().try_for_each(|resource| resource.seal(job, target, images)).map(|()| carried)
+        })?;
         if let Some(view) = &self.home.job.view {
             view.set_rights(images.iter().map(|image| Rights::of(&image.creds)));
-            view.set_family(images.iter().map(|image| image.pid).collect());
+            view.set_family(self.pids.clone());
             view.may_hold_signals(true);
             // A sandbox that has had guests remembers files, of which the processes may have seen changes.
             view.tell_changes();
@@ -520,7 +552,7 @@ impl SourceNode for FromHome<'_> {
     }
 
     fn pid_here(&self, at_home: i32) -> i32 {
-        at_home
+        self.home.job.top.numbers.outer(at_home).unwrap_or(0)
     }
 
     fn goes_on(&self) -> Result<(), MoveError> {

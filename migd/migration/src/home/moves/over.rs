@@ -175,7 +175,7 @@ impl Phases for Over<'_> {
         self.move_state.report_commit(home);
         let deputies = match &home.job.place {
             Place::Away(away) => {
-                away.members.iter().map(|member| (member.deputy.pid(), member.forked)).collect()
+                away.members.iter().map(|member| (member.inner_pid(), member.forked)).collect()
             }
             Place::Home | Place::Gone => Vec::new(),
         };

@@ -32,7 +32,7 @@ pub fn push_the_rest(home: &mut Home) -> Option<PulledFigures> {
     };
     let Place::Away(away) = &mut home.job.place else { return Some(pushed) };
     match away.rest.take().map(|rest| rest.whence) {
-        Some(Whence::Here(leaving)) => home.job.give_back(|member| leaving.has_pages_of(member.deputy.pid())),
+        Some(Whence::Here(leaving)) => home.job.give_back(|member| leaving.has_pages_of(member.inner_pid())),
         Some(Whence::There { host, .. }) => host.link.close(),
         None => {}
     }

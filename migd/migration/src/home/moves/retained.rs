@@ -41,7 +41,7 @@ impl RetentionPolicy {
     /// Whether the last host can be forgotten: its time is over, the process has ended, or memory is short.
     pub fn attend_last_host(&mut self, job: &Job) -> bool {
         let Some(last_host) = &job.last_host else { return false };
-        let is_over = Instant::now() >= last_host.until || !tree::lives(job.args.pid);
+        let is_over = Instant::now() >= last_host.until || !tree::lives(job.top.pid);
         is_over || self.room.is_gone(|| 0)
     }
 }
@@ -52,7 +52,7 @@ pub fn goes_back(
     node: &TargetNode,
     params: MoveParams,
 ) -> Option<(HostLink, BTreeMap<i32, Followable>)> {
-    let pid = job.args.pid;
+    let pid = job.top.pid;
     let LastHost { host, tracking, program, .. } = job.last_host.take()?;
     let is_same = host.name == node.name
         && !params.dry_run

@@ -24,16 +24,16 @@ pub fn prepare_out(home: &mut Home, node: &TargetNode, keeps: bool) -> Result<Ho
     let host =
         HostLink::connect(node, home.moves.connections, &home.moves.key, &view, home.job.inbox.sender())?;
     host.welcome(welcome(home, terminal, keeps)?)?;
-    home.reuse.begin(home.job.args.pid, &host);
+    home.reuse.begin(home.job.top.pid, &host);
     Ok(host)
 }
 
 fn make_view(home: &mut Home) -> Result<std::sync::Arc<HomeView>, MoveError> {
-    let pid = home.job.args.pid;
+    let pid = home.job.top.pid;
     let root = root_of(pid).ok_or(MoveError::Ended)?;
     let failed = |what: &str, error| MoveError::Failed(format!("{what}: {error}"));
     let token: [u8; 16] = rand::random();
-    let view = HomeView::new(OwnedFd::from(root), Vec::new(), token)
+    let view = HomeView::of_process(pid, OwnedFd::from(root), token)
         .map_err(|error| failed("its files could not be made ready to be served", error))?;
     view.set_deputy(pid).map_err(|error| failed("its identity could not be read", error))?;
     view.set_stand_ins(home.resources.sockets.addresses.clone());
@@ -67,6 +67,7 @@ pub fn welcome(
     Ok(Welcome {
         home: home.job.args.name.clone(),
         pid: home.job.args.pid,
+        has_own_pids: !home.job.top.numbers.is_ours(),
         uid: process::owner(pid).ok_or(MoveError::Ended)?,
         command: process::command_line(pid),
         clocks_ns: process::clocks_of_ns(pid),
@@ -77,8 +78,10 @@ pub fn welcome(
             domainname,
             token: home.job.token,
             terminal,
-            new_pids: home.resources.processes.new_pids.first(pid_max),
-            pid_max,
+            new_pids: home.resources.processes.new_pids.first(pid_max, &home.job.top.numbers),
+            pid_max: home.job.top.numbers.own_limit().unwrap_or(pid_max),
+            users: home.job.top.users.clone(),
+            covered: preflight::containers::covered_in_proc(pid),
             root,
             ancestors,
             ..Setup::default()

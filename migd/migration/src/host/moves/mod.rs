@@ -92,4 +92,6 @@ pub struct Origin {
     vdsos: HashMap<u64, HomeVdso>,
     /// Memory and files without a name.
     objects: Known,
+    /// The name of the user namespace that was made for them, if they have one at home.
+    users: Option<Vec<u8>>,
 }

@@ -33,6 +33,8 @@ use checkpoint::tracee::{Tracee, TraceeError};
 use homefs::HostView;
 use homefs::client::DiskCache;
 use linux::fd::pidfd_open;
+use linux::namespaces::UserMaps;
+use linux::proc;
 use linux::time_namespace::{Offsets, clocks_ns};
 use linux::userfaultfd::Tracking;
 use machine::process;
@@ -381,6 +383,12 @@ fn rebuild(host: &mut Host, epoch: u64) -> anyhow::Result<Vec<Built>> {
     }
     let common = CommonFiles::of(sandbox, images.len());
     let mut files = InSandbox { by_path: incoming.tasks.files.clone(), objects: &objects, numbers, common };
+    let users =
+        welcome.setup.users.as_ref().map(UserMaps::make).transpose().context("making its user namespace")?;
+    host.origin.users = users
+        .as_ref()
+        .map(|file| proc::link(std::process::id() as i32, &format!("fd/{}", file.as_raw_fd())))
+        .transpose()?;
     let mut filled = Vec::with_capacity(images.len());
     let mut next = Some(0);
     while let Some(who) = next {
@@ -395,7 +403,7 @@ fn rebuild(host: &mut Host, epoch: u64) -> anyhow::Result<Vec<Built>> {
             &images[who],
             &mut family.0[who],
             (prefill, programs[who], listener),
-            parent,
+            (parent, users.as_ref().map(AsFd::as_fd)),
             &mut files,
             &mut stream,
             &mut incoming,
@@ -458,13 +466,13 @@ impl Drop for UnstartedTasks {
     }
 }
 
-/// Fills one process with what comes. `listener`: that of its filter, if the filter is installed already.
+/// Fills one process with what comes. `listener`: that of its filter, if the filter is installed already. `users`: its user namespace.
 /// Returns the listener of the filter, and the index of the next process.
 fn fill(
     image: &ProcessImage,
     tracee: &mut Tracee,
     (prefill, program, listener): (Option<Prefill>, Program, Option<OwnedFd>),
-    parent: Option<i32>,
+    (parent, users): (Option<i32>, Option<BorrowedFd<'_>>),
     files: &mut InSandbox<'_>,
     stream: &mut StreamReader<ImageReader>,
     incoming: &mut Incoming,
@@ -492,7 +500,14 @@ fn fill(
     let late = incoming.late.attend(image.pid, rebuild.tracee(), &image.mm.vmas, (inbound, *round), witness);
     late.context("making ready for memory that comes late")?;
     // Threads are made before the filter is installed, as all of them are to have it.
-    rebuild.make_threads().context("making its threads")?;
+    match users {
+        Some(namespace) => {
+            rebuild.enter_users(namespace).context("entering its user namespace")?;
+            let tids: Vec<i32> = image.threads.iter().map(|thread| thread.tid).collect();
+            checkpoint::deputy::reconcile_threads(rebuild.tracee(), &tids).context("making its threads")?;
+        }
+        None => rebuild.make_threads().context("making its threads")?,
+    }
     let left = incoming.left_at_home.lock().clone();
     let listener = match listener {
         Some(_) if image.supplement.is_confined => bail!("it has a filter that does not keep its sandbox"),

@@ -365,7 +365,7 @@ impl SourceNode for FromHost<'_> {
         folders.name_files(&*hooks, (&pids, images), &mut flight, self.goes_home())?;
         tree.read_pipes(images).map_err(|error| MoveError::while_("reading its pipes", error))?;
         let users_of = |pid: i32| linux::proc::link(pid, "ns/user").ok();
-        let our_users = users_of(std::process::id() as i32);
+        let our_users = self.host.origin.users.clone().or_else(|| users_of(std::process::id() as i32));
         for (tracee, image) in tree.tracees().zip(&mut *images) {
             if copy_of_vdso(image).is_some_and(|at| self.host.origin.vdsos.contains_key(&at))
                 && HomeVdso::strands(image).is_some()
@@ -379,7 +379,9 @@ impl SourceNode for FromHost<'_> {
             if users_of(tracee.pid()).is_some_and(|own| Some(own) != our_users) {
                 return Err(MoveError::Failed("it has entered a user namespace on its host".into()));
             }
-            image.forget_filters();
+            checkpoint::inspect::filters::forget_hosts(image);
+            // A restore from a checkpoint would enter the host's groups.
+            image.traits.cgroups.clear();
             if self.goes_home() {
                 proc_files::mark_half_read(tracee.pid(), &mut image.files);
             }

@@ -7,8 +7,8 @@
 use super::{Away, Member, end_deputy};
 use checkpoint::deputy::{Deputy, groups};
 use checkpoint::image::ProcessImage;
-use machine::process::{exit_status, parent, process_group, session};
-use nix::errno::Errno;
+use linux::namespaces::{PidNamespace, inner_group, inner_parent};
+use machine::process::{exit_status, process_group, session};
 use std::collections::BTreeMap;
 use wire::sandbox::ProcessIds;
 
@@ -32,8 +32,8 @@ pub fn fork_order(announced: &[ProcessIds]) -> Vec<usize> {
 
 /// Ends the deputy of a process that is not among those that come home.
 pub fn end(mut deputy: Deputy, images: &[ProcessImage]) {
-    let pid = deputy.pid();
-    if images.iter().any(|image| image.pgid == pid) && !exists(pid) {
+    let pid = deputy.inner_pid();
+    if images.iter().any(|image| image.pgid == pid) && !exists(&PidNamespace::of(deputy.pid()), pid) {
         // Its zombie would keep others from making the group. A failure shows when they join.
         let _ = deputy.call(libc::SYS_setpgid, [0; 3]);
     }
@@ -42,21 +42,21 @@ pub fn end(mut deputy: Deputy, images: &[ProcessImage]) {
     end_deputy(deputy, zombie.map_or(0, |zombie| zombie.status));
 }
 
-fn exists(group: i32) -> bool {
-    group <= 1 || linux::wait::kill(-group, 0) != Err(Errno::ESRCH)
+fn exists(numbers: &PidNamespace, group: i32) -> bool {
+    group <= 1 || numbers.has_group(group)
 }
 
 impl Away {
-    /// Whether a process of the job is a zombie at home.
-    pub fn has_zombie(&self, pid: i32) -> bool {
-        self.family.contains(&pid) && exit_status(pid).is_some()
+    /// The outer PID of a process of the job, if that is a zombie at home.
+    pub fn zombie(&self, pid: i32) -> Option<i32> {
+        self.family.get(&pid).and_then(|&pid| self.numbers.outer(pid)).filter(|&it| exit_status(it).is_some())
     }
 
     /// Frees the numbers of leaders whose deputies have ended before they led what this new process is in.
     pub fn make_way_for(&mut self, ids: ProcessIds) {
-        let leaders = [Some(ids.pgid).filter(|&group| !exists(group)), Some(ids.sid)];
-        let zombies = leaders.into_iter().flatten().filter(|&leader| self.has_zombie(leader));
-        let parents: Vec<i32> = zombies.filter_map(parent).collect();
+        let leaders = [Some(ids.pgid).filter(|&group| !exists(&self.numbers, group)), Some(ids.sid)];
+        let zombies = leaders.into_iter().flatten().filter_map(|leader| self.zombie(leader));
+        let parents: Vec<i32> = zombies.filter_map(inner_parent).collect();
         parents.into_iter().for_each(|pid| self.reap_children_of(pid));
     }
 
@@ -74,14 +74,15 @@ impl Away {
     /// Puts the new deputies of a group's members into that group, which is made if need be.
     pub fn found_group(&mut self, group: i32) {
         let is_stray = |member: &Member| {
-            member.forked && member.image.pgid == group && process_group(member.deputy.pid()) != Some(group)
+            member.forked && member.image.pgid == group && inner_group(member.deputy.pid()) != Some(group)
         };
         let is_able = |member: &Member| is_stray(member) && !member.deputy.is_stopped();
         let Some(at) = self.members.iter().position(is_able) else { return };
         // A deputy that cannot be handled shows that at its next turn.
         let join = |member: &mut Member| _ = member.deputy.call(libc::SYS_setpgid, [0, group as u64, 0]);
+        let is_there = exists(&self.numbers, group);
         match self.member(group) {
-            _ if exists(group) => {}
+            _ if is_there => {}
             Some(leader) => join(leader),
             None => self.found_through(at, group),
         }
@@ -91,7 +92,7 @@ impl Away {
     /// Has the deputy at this place make a group whose leader has ended.
     fn found_through(&mut self, at: usize, group: i32) {
         self.family.insert(group);
-        let pid = self.members[at].deputy.pid();
+        let (pid, inner) = (self.members[at].deputy.pid(), self.members[at].inner_pid());
         let member = self.members.remove(at).while_frozen(|tracee, _| {
             if let Err(error) = groups::found(tracee, group) {
                 tracing::warn!(group, %error, "a group that was made away cannot be made at home");
@@ -101,7 +102,7 @@ impl Away {
             Ok(member) => self.members.insert(at, member),
             Err(error) => {
                 super::note_loss(pid, &error);
-                self.host.kill_guest(Some(pid));
+                self.host.kill_guest(Some(inner));
             }
         }
     }

@@ -12,6 +12,7 @@ use super::rest::Rest;
 use checkpoint::deputy::{Deputy, End, SigInfo, signal_number};
 use checkpoint::image::ProcessImage;
 use checkpoint::tracee::{Tracee, TraceeError, goes_on};
+use linux::namespaces::PidNamespace;
 use nix::errno::Errno;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Instant;
@@ -23,9 +24,11 @@ pub struct Away {
     pub host: HostLink,
     /// The living processes, parents before their children.
     pub members: Vec<Member>,
-    /// PIDs of all processes that ever were in the subtree. When one of their deputies ends, the kernel's
+    /// Inner PIDs of all processes that ever were in the subtree. When one of their deputies ends, the kernel's
     /// SIGCHLD is an echo of what the host has told.
     pub family: BTreeSet<i32>,
+    /// The PID namespace of the deputies.
+    pub numbers: PidNamespace,
     /// Contents without a name that the processes had here.
     pub objects: KeptObjects,
     /// Memory that the guests still miss.
@@ -87,6 +90,10 @@ impl Member {
         }
     }
 
+    pub fn inner_pid(&self) -> i32 {
+        self.deputy.inner_pid()
+    }
+
     /// Hands the deputy to `act`, which gives it back, together with the state last read of the process.
     pub fn with_deputy<E>(
         self,
@@ -107,7 +114,7 @@ impl Member {
 
     /// Passes a signal that the deputy has caught on to the guest.
     pub fn pass_signal(&mut self, host: &HostLink, info: &SigInfo) -> anyhow::Result<()> {
-        if host.tell(&signal_for(self.deputy.pid(), info)).is_ok() {
+        if host.tell(&signal_for(self.inner_pid(), info)).is_ok() {
             self.deputy.resume()?;
         }
         Ok(())
@@ -115,8 +122,8 @@ impl Member {
 
     /// Gives the guest the settings that somebody at home has changed of the deputy.
     pub fn pass_settings(&mut self, host: &HostLink) {
-        let pid = self.deputy.pid();
-        let before = std::mem::replace(&mut self.settings, Setting::all_of(pid));
+        let pid = self.inner_pid();
+        let before = std::mem::replace(&mut self.settings, Setting::all_of(self.deputy.pid()));
         for setting in self.settings.iter().filter(|setting| !before.contains(setting)) {
             // If the host is lost, its link tells that.
             let _ = host.tell(&ToHost::Set { pid, setting: setting.clone() });
@@ -125,10 +132,26 @@ impl Member {
 }
 
 impl Away {
+    /// The member with this inner PID.
     pub fn member(&mut self, pid: i32) -> Option<&mut Member> {
-        self.members.iter_mut().find(|member| member.deputy.pid() == pid)
+        self.members.iter_mut().find(|member| member.inner_pid() == pid)
     }
 
+    /// The place among the members of the one with this inner PID.
+    pub fn place_of(&self, pid: i32) -> Option<usize> {
+        self.members.iter().position(|member| member.inner_pid() == pid)
+    }
+
+    /// The outer PID of the member with this inner one.
+    pub fn outer_pid(&self, pid: i32) -> Option<i32> {
+        self.place_of(pid).map(|at| self.members[at].deputy.pid())
+    }
+
+    pub fn inner_pids(&self) -> Vec<i32> {
+        self.members.iter().map(Member::inner_pid).collect()
+    }
+
+    /// The outer PIDs of the members.
     pub fn pids(&self) -> Vec<i32> {
         self.members.iter().map(|member| member.deputy.pid()).collect()
     }
@@ -139,7 +162,9 @@ impl Away {
         pid: i32,
         call: impl FnOnce(&mut Deputy) -> Result<Option<i64>, TraceeError>,
     ) -> Result<Reply, Errno> {
-        match call(&mut self.member(pid).ok_or(NO_DEPUTY)?.deputy) {
+        let deputy = &mut self.member(pid).ok_or(NO_DEPUTY)?.deputy;
+        let pid = deputy.pid();
+        match call(deputy) {
             Ok(result) => result.map(Reply::number).ok_or(Errno::EINTR),
             Err(_) if !goes_on(pid) => Err(Errno::EINTR),
             Err(error) => {

@@ -8,8 +8,8 @@ use checkpoint::deputy::{Deputy, children, rights};
 use checkpoint::image::{CredsImage, ProcessImage};
 use checkpoint::restore::RestoreError;
 use checkpoint::tracee::Tracee;
+use linux::namespaces::{inner_id, inner_session};
 use linux::proc::status::Owner;
-use machine::process::session;
 use std::collections::{BTreeMap, BTreeSet};
 use wire::sandbox::ProcessIds;
 
@@ -19,7 +19,7 @@ impl Away {
         let creds = users.find(owner).ok_or_else(unknown)?;
         let maker = Maker::among(&self.pids(), ids, Some(creds))?;
         let (mut made, family) = (None, &mut self.family);
-        let maker_pid = self.members[maker.at].deputy.pid();
+        let maker_pid = self.members[maker.at].inner_pid();
         let relative = self.members.remove(maker.at).while_frozen(|tracee, image| {
             let forked = maker.make(tracee, libc::SIGCHLD, family);
             made =
@@ -53,7 +53,7 @@ pub struct Maker<'a> {
 
 impl<'a> Maker<'a> {
     /// Chooses the parent. If that has ended, it is a relative of the same user, or else one of root's. Those in the new
-    /// process' session come first.
+    /// process' session come first. `deputies`: their outer PIDs.
     pub fn among(
         deputies: &[i32],
         ids: ProcessIds,
@@ -61,9 +61,9 @@ impl<'a> Maker<'a> {
     ) -> Result<Maker<'a>, MoveError> {
         let owner = |pid: i32| rights::of(pid).ok().map(|creds| creds.owner());
         let is_alike = |&pid: &i32| creds.is_none_or(|creds| owner(pid) == Some(creds.owner()));
-        let parent = deputies.iter().position(|&pid| pid == ids.ppid);
+        let parent = deputies.iter().position(|&pid| inner_id(pid) == Some(ids.ppid));
         let is_roots = |&pid: &i32| owner(pid).is_some_and(|(uid, _)| uid == 0);
-        let is_in_session = |&pid: &i32| pid == ids.sid || session(pid) == Some(ids.sid);
+        let is_in_session = |&pid: &i32| [inner_id(pid), inner_session(pid)].contains(&Some(ids.sid));
         let at = parent
             .or_else(|| deputies.iter().position(|pid| is_in_session(pid) && is_alike(pid)))
             .or_else(|| deputies.iter().position(|pid| is_in_session(pid) && is_roots(pid)))
@@ -83,11 +83,12 @@ impl<'a> Maker<'a> {
     ) -> Result<Tracee, RestoreError> {
         let ProcessIds { pid, ppid, pgid, sid } = self.ids;
         family.insert(pid);
-        if maker.pid() == sid {
+        let own = maker.inner_pid();
+        if own == sid {
             // The deputy may not have heard yet that its guest has begun the session.
             children::relate(maker, sid, sid);
         }
-        let mut forked = match maker.pid() == ppid {
+        let mut forked = match own == ppid {
             true => children::fork_child(maker, pid, exit_signal)?,
             false => {
                 let (forked, between) = children::fork_orphan(maker, pid, sid, exit_signal)?;

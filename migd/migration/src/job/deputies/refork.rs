@@ -25,7 +25,7 @@ impl Member {
         else {
             return Ok((Member { deputy: Deputy::park_prefilled(old, caught)?, ..self }, false));
         };
-        let tids: Vec<i32> = (0..old.thread_count()).map(|i| old.tid(i)).collect();
+        let tids = old.inner_tids();
         let mut new = fork.replace(parent, old, &mut caught)?;
         new.outlive()?;
         if let Err(error) = deputy::reconcile_threads(&mut new, &tids) {

@@ -12,7 +12,7 @@ impl Member {
     /// Stops the guest of a deputy that was stopped by somebody at home, and not by us for its guest.
     pub fn stopped(&mut self, host: &HostLink, signal: u8) {
         if self.stopping != Some(signal) {
-            let pid = Some(self.deputy.pid());
+            let pid = Some(self.inner_pid());
             let _ = host.tell(&ToHost::Kill { pid, signal: libc::SIGSTOP });
             self.stopping = Some(signal);
         }
@@ -29,7 +29,9 @@ impl Member {
     /// Whether a signal is the SIGCONT that was sent to continue the deputy after its guest.
     pub fn is_own(&mut self, info: &SigInfo) -> bool {
         // siginfo_t: si_signo, si_errno, si_code, padding, si_pid.
-        let is_ours = info[16..20] == std::process::id().to_le_bytes();
+        // A sender outside of the deputy's PID namespace has the number 0.
+        let own = if self.inner_pid() == self.deputy.pid() { std::process::id() } else { 0 };
+        let is_ours = info[16..20] == own.to_le_bytes();
         signal_number(info) == libc::SIGCONT && is_ours && std::mem::take(&mut self.continued)
     }
 

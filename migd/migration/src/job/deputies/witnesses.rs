@@ -7,9 +7,10 @@
 use super::{Away, Member};
 use checkpoint::deputy::{Deputy, SigInfo, Witness, is_pending, signal_number};
 use checkpoint::tracee::TraceeError;
+use linux::namespaces::{inner_group, inner_parent};
 use linux::proc::status::Stat;
 use linux::ptrace::SIGINFO_LEN;
-use machine::process::{parent, process_group};
+use machine::process::process_group;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 use wire::session::ToHost;
@@ -19,7 +20,10 @@ const TRY_AGAIN: Duration = Duration::from_secs(10);
 
 #[derive(Default)]
 pub struct Witnesses {
+    /// The witnesses, by the outer numbers of their groups.
     by_group: BTreeMap<i32, Witness>,
+    /// The inner numbers of these groups.
+    inner_groups: BTreeMap<i32, i32>,
     /// Witnesses that were killed, and whose end has not been seen yet.
     ending: Vec<Witness>,
     /// The deputies as they were when their groups were last looked up. Empty: the groups may have changed.
@@ -40,6 +44,7 @@ impl Witnesses {
                 self.by_group.insert(group, witness);
             } else {
                 witness.kill(libc::SIGKILL);
+                self.inner_groups.remove(&group);
                 self.ending.push(witness);
             }
         }
@@ -70,7 +75,7 @@ impl Witnesses {
         }
         let mut spared = Vec::new();
         for member in members_of(&mut away.members, group).filter(|member| member.deputy.pid() != pid) {
-            let other = member.deputy.pid();
+            let other = member.inner_pid();
             // A deputy that cannot be handled shows that at its next turn.
             let _ = member.deputy.gather();
             let Some(earlier) = member.deputy.take_through(info) else {
@@ -84,6 +89,7 @@ impl Witnesses {
                 }
             }
         }
+        let group = away.numbers.inner_group(group, &[pid]);
         // If the host is lost, its link tells that.
         let _ = away.host.tell(&ToHost::GroupSignal { group, info: info.to_vec(), spared });
         true
@@ -103,7 +109,9 @@ impl Witnesses {
             libc::SIGKILL => witness.is_dead(),
             _ => witness.is_stopped(),
         };
-        if self.of(group).is_some_and(is_hit) {
+        if self.of(group).is_some_and(is_hit)
+            && let Some(&group) = self.inner_groups.get(&group)
+        {
             let mut info = vec![0; SIGINFO_LEN];
             info[..4].copy_from_slice(&signal.to_le_bytes());
             let _ = away.host.tell(&ToHost::GroupSignal { group, info, spared: Vec::new() });
@@ -136,6 +144,7 @@ impl Witnesses {
                 self.pass_uncaught(away, group, libc::SIGKILL);
             }
             self.by_group.remove(&group);
+            self.inner_groups.remove(&group);
             self.look_again();
         }
     }
@@ -161,10 +170,13 @@ impl Witnesses {
         );
         for &(pid, group) in &groups {
             // A stopped deputy would run when it is parked again.
-            let is_able = away.member(pid).is_some_and(|member| !member.deputy.is_stopped());
+            let is_able = away.members.iter().any(|one| one.deputy.pid() == pid && !one.deputy.is_stopped());
             if !self.by_group.contains_key(&group) && is_able && !is_pending(pid, libc::SIGKILL) {
                 match away.make_witness(pid) {
-                    Ok(witness) => _ = self.by_group.insert(group, witness),
+                    Ok(witness) => {
+                        self.inner_groups.insert(group, inner_group(witness.pid()).unwrap_or(group));
+                        self.by_group.insert(group, witness);
+                    }
                     Err(error) => {
                         tracing::warn!(pid, group, "signals to a group miss its young children: {error:#}");
                         self.failed = Some(Instant::now());
@@ -202,7 +214,7 @@ impl Witnesses {
     pub fn dismiss(&mut self, family: &BTreeSet<i32>) {
         self.keep_only(&BTreeSet::new());
         let is_adopted =
-            |witness: &mut Witness| parent(witness.pid()).is_some_and(|pid| family.contains(&pid));
+            |witness: &mut Witness| inner_parent(witness.pid()).is_some_and(|pid| family.contains(&pid));
         self.ending.extract_if(.., is_adopted).for_each(Witness::end);
     }
 }
@@ -212,13 +224,14 @@ impl Away {
     fn make_witness(&mut self, pid: i32) -> anyhow::Result<Witness> {
         let at = self.members.iter().position(|member| member.deputy.pid() == pid);
         let (at, mut made) = (at.ok_or(TraceeError::Died { tid: pid })?, None);
+        let inner = self.members[at].inner_pid();
         let maker = self.members.remove(at).while_frozen(|tracee, _| {
             made = Some(Witness::make(tracee));
         });
         let maker = match maker {
             Ok(maker) => maker,
             Err(error) => {
-                self.host.kill_guest(Some(pid));
+                self.host.kill_guest(Some(inner));
                 made.into_iter().flatten().for_each(Witness::end);
                 return Err(error.into());
             }
@@ -226,7 +239,7 @@ impl Away {
         self.members.insert(at, maker);
         let witness = made.ok_or(TraceeError::Died { tid: pid })??;
         // A deputy that takes orphans hears of the witness' end.
-        self.family.insert(witness.pid());
+        self.family.insert(witness.inner_pid());
         Ok(witness)
     }
 }

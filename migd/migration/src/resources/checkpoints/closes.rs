@@ -70,7 +70,7 @@ impl Checkpoints {
         }
         let handles: Vec<u64> = job.closing.iter().copied().collect();
         match &job.place {
-            Place::Away(away) if restarts && away.pids().contains(&job.args.pid) => {
+            Place::Away(away) if restarts && away.pids().contains(&job.top.pid) => {
                 closes.asked = Some(Instant::now());
                 away.host.notify(Outlived(handles));
                 Vec::new()

@@ -184,8 +184,8 @@ fn read_frozen(
 }
 
 impl Departure {
-    /// Marks home's files, before the guests run.
-    pub fn mark(&mut self, view: &HomeView, images: &[ProcessImage]) {
+    /// Marks home's files, before the guests run. `pids`: the outer PIDs of the images' processes.
+    pub fn mark(&mut self, view: &HomeView, images: &[ProcessImage], pids: &[i32]) {
         let marking = match self {
             Departure::Checkpoint(taking) => &taking.marking,
             Departure::Journal(writer) => {
@@ -196,9 +196,9 @@ impl Departure {
             }
         };
         // No host has told these directories, and no path leads to them.
-        for image in images.iter().filter(|image| image.fs.cwd_deleted) {
+        for (image, pid) in images.iter().zip(pids).filter(|(image, _)| image.fs.cwd_deleted) {
             let flags = OFlag::O_PATH | OFlag::O_CLOEXEC;
-            let directory = open(format!("/proc/{}/cwd", image.pid).as_str(), flags, Mode::empty());
+            let directory = open(format!("/proc/{pid}/cwd").as_str(), flags, Mode::empty());
             directory.into_iter().for_each(|directory| view.set_directory(image.pid, directory));
         }
         marking.mark(view, &FrozenFiles::of(marking.epoch, images));

@@ -150,7 +150,12 @@ impl Checkpoints {
         let (host, first) = match &job.place {
             Place::Home => return self.checkpoint_here(job, id, destination, earlier, wish),
             Place::Away(away) => {
-                (away.host.clone(), away.pids().into_iter().find(|&pid| pid == job.args.pid))
+                if let Some(why) =
+                    Subject::of(job.args.pid).and_then(|subject| subject.outsider(&away.pids()))
+                {
+                    return Err(why);
+                }
+                (away.host.clone(), away.place_of(job.top.inner).map(|_| job.top.inner))
             }
             Place::Gone => return Err("it has ended".into()),
         };

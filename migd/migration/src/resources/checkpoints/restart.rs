@@ -14,10 +14,9 @@ use checkpoint::image::stream::StreamReader;
 use checkpoint::series::Chain;
 use checkpoint::series::journal::{Journal, Undone};
 use homefs::{HandleHold, HomeView};
-use machine::process;
+use linux::namespaces::inner_parent;
 use std::collections::BTreeSet;
 use std::io;
-use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 use wire::control::HomeEvent;
@@ -85,7 +84,7 @@ impl Checkpoints {
         let hold = view.hold();
         view.disconnect(away.host.view_connection);
         let mut images = StreamReader::new(chain.as_taken()?)?.states()?;
-        if images[0].pid == job.args.pid && away.member(job.args.pid).is_none() {
+        if images[0].pid == job.top.inner && away.member(job.top.inner).is_none() {
             bail!("its first process has ended since the checkpoint");
         }
         let mut undone = view
@@ -105,7 +104,7 @@ impl Checkpoints {
             image.into_iter().for_each(|image| image.signals.pending.push(info.to_vec()));
         }
         let since_ms = self.last.as_ref().map_or(0, |last| last.manifest.unix_ms);
-        notice::tell(job.args.pid, job.args.stderr, &news(detail, since_ms, &undone));
+        notice::tell(job.top.pid, job.args.stderr, &news(detail, since_ms, &undone));
         Ok(Restart { images, chain, pins, shared, pipes, view, _hold: hold })
     }
 }
@@ -125,8 +124,9 @@ fn news(detail: &str, since_ms: u64, undone: &Undone) -> String {
 fn make_ready(away: &mut Away, images: &mut [ProcessImage], shared: &BTreeSet<u64>) -> anyhow::Result<()> {
     let mut kept = BTreeSet::new();
     for image in images.iter_mut() {
-        let is_related =
-            image.ppid == 0 || kept.contains(&image.ppid) && process::parent(image.pid) == Some(image.ppid);
+        let is_related = image.ppid == 0
+            || kept.contains(&image.ppid)
+                && away.outer_pid(image.pid).and_then(inner_parent) == Some(image.ppid);
         let Some(member) = away.member(image.pid).filter(|_| is_related) else { continue };
         kept.insert(image.pid);
         image.signals.stopped_by = member.stopping;
@@ -135,9 +135,10 @@ fn make_ready(away: &mut Away, images: &mut [ProcessImage], shared: &BTreeSet<u6
             member.deputy.unlock(fd)?;
         }
     }
-    let others: Vec<_> = away.members.extract_if(.., |member| !kept.contains(&member.deputy.pid())).collect();
+    let others: Vec<_> = away.members.extract_if(.., |member| !kept.contains(&member.inner_pid())).collect();
     others.into_iter().rev().for_each(|member| member.deputy.kill_and_reap());
-    let is_taken = |pid: &i32| !kept.contains(pid) && Path::new(&format!("/proc/{pid}")).exists();
+    let numbers = away.numbers.clone();
+    let is_taken = |pid: &i32| !kept.contains(pid) && numbers.is_in_use(*pid);
     let deadline = Instant::now() + END_LIMIT;
     while let Some(taken) = images.iter().map(|image| image.pid).find(is_taken) {
         if Instant::now() > deadline {

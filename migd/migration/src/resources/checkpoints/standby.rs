@@ -8,6 +8,7 @@ use super::pins::Pins;
 use super::{Checkpoints, Point};
 use crate::job::deputies::{Away, Carried, Member};
 use crate::job::host_link::HostLink;
+use crate::job::top::Top;
 use crate::job::{HomeArgs, Job, Place, record};
 use crate::title;
 use crate::transfer::commit::fencing;
@@ -226,8 +227,11 @@ impl Checkpoints {
 
         let record = record::read(&job.args.record).context("its record is gone")?;
         let images = StreamReader::new(chain.as_taken()?)?.states()?;
+        job.top = Top::join(job.args.pid)?;
+        let numbers = job.top.numbers.clone();
         let adopt = |&pid: &i32| {
-            let adopted = adopt(pid, images.iter().find(|image| image.pid == pid).unwrap_or(&images[0]));
+            let inner = numbers.inner(pid)?;
+            let adopted = adopt(pid, images.iter().find(|image| image.pid == inner).unwrap_or(&images[0]));
             adopted.inspect_err(|error| tracing::debug!(pid, %error, "no deputy")).ok().flatten()
         };
         let members: Vec<Member> = record.pids.iter().filter_map(adopt).collect();
@@ -235,9 +239,11 @@ impl Checkpoints {
         let view = view_for(first, &members, token)?;
         view.number_handles_above(pins.last_handle());
         let host = HostLink::gone(&record.node, key)?;
-        let (family, objects) = (record.pids.iter().copied().collect(), Default::default());
-        job.place = Place::Away(Box::new(Away { host, members, family, objects, rest: None }));
-        (job.view, job.token, job.pids) = (Some(view), token, record.pids);
+        let (family, objects) =
+            (record.pids.iter().filter_map(|&pid| numbers.inner(pid)).collect(), Default::default());
+        job.place = Place::Away(Box::new(Away { host, members, family, numbers, objects, rest: None }));
+        (job.view, job.token) = (Some(view), token);
+        job.set_pids(record.pids);
         job.epoch = record.epoch.max(epoch);
 
         plan.into_iter().for_each(|plan| job.set_plan(plan, Duration::ZERO));
@@ -280,7 +286,7 @@ fn adopt(pid: i32, image: &ProcessImage) -> Result<Option<Member>, TraceeError> 
 /// A view that acts for the users of these deputies.
 fn view_for(first: i32, members: &[Member], token: [u8; 16]) -> io::Result<Arc<HomeView>> {
     let root = File::options().read(true).custom_flags(libc::O_PATH).open(format!("/proc/{first}/root"))?;
-    let view = HomeView::new(root.into(), Vec::new(), token)?;
+    let view = HomeView::of_process(first, root.into(), token)?;
     view.set_deputy(first)?;
     let pids = std::iter::once(first).chain(members.iter().map(|member| member.deputy.pid()));
     let all: Vec<_> = pids.filter_map(|pid| Status::read(pid).ok()?.credentials(0)).collect();

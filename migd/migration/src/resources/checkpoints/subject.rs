@@ -5,27 +5,27 @@
 
 use crate::preflight::is_restorer;
 use checkpoint::inspect::tree;
-use linux::proc;
+use linux::namespaces::Namespaces;
 use linux::proc::status::Status;
 use linux::time_namespace::Offsets;
-
-/// The namespaces that a checkpoint cannot hold.
-const NAMESPACES: [&str; 7] = ["mnt", "pid", "net", "ipc", "uts", "user", "cgroup"];
 
 /// The first process of a checkpoint.
 pub struct Subject {
     pub pid: i32,
-    /// A process with the namespaces that a restore gives.
-    outside: i32,
+    /// The namespaces that a restore gives.
+    usual: Namespaces,
 }
 
 impl Subject {
     /// The subject of the job that begins with this process. `None`: it is still being restored.
     pub fn of(first: i32) -> Option<Subject> {
-        let mut subject = Subject { pid: first, outside: std::process::id() as i32 };
+        let restorer = machine::process::parent(first).filter(|&parent| is_restorer(parent));
+        let usual = restorer.map_or_else(|| Namespaces::ours().clone(), Namespaces::of);
+        let mut subject = Subject { pid: first, usual };
         while is_restorer(subject.pid) {
             // Later children are orphans.
-            subject = Subject { pid: *tree::children(subject.pid).first()?, outside: subject.pid };
+            subject =
+                Subject { pid: *tree::children(subject.pid).first()?, usual: Namespaces::of(subject.pid) };
         }
         // The restorer lets the processes go one after the other. One that it has not filled yet still has its command line.
         let is_held = |pid| {
@@ -37,11 +37,8 @@ impl Subject {
 
     /// Says which of these processes a restore would take out of its namespaces, if there is one.
     pub fn outsider(&self, pids: &[i32]) -> Option<String> {
-        let link = |pid: i32, name: &str| proc::link(pid, &format!("ns/{name}")).ok();
-        for name in NAMESPACES {
-            let usual = link(self.outside, name);
-            let differs = |pid: &&i32| link(**pid, name).is_some_and(|own| Some(own) != usual);
-            if let Some(pid) = pids.iter().find(differs) {
+        for &pid in pids {
+            if let Some(name) = Namespaces::of(pid).differences(&self.usual).next() {
                 return Some(format!("process {pid} is in another {name} namespace (a container?)"));
             }
         }

@@ -124,7 +124,7 @@ pub fn unlock(away: &mut Away, owner: i32, fds: &[i32]) -> Result<Reply, Errno> 
         match member.deputy.unlock(fd) {
             Ok(true) => {}
             Ok(false) => return Ok(later()),
-            Err(error) => return Ok(failed(owner, error)),
+            Err(error) => return Ok(failed(member.deputy.pid(), error)),
         }
     }
     Ok(Reply::number(0))
@@ -136,9 +136,8 @@ pub fn pass(
     owner: i32,
     (fd, handle, file): (i32, u64, BorrowedFd<'_>),
 ) -> Result<usize, Reply> {
-    let Some(at) = away.members.iter().position(|member| member.deputy.pid() == owner) else {
-        return Err(Reply::refused(Errno::ESRCH));
-    };
+    let Some(at) = away.place_of(owner) else { return Err(Reply::refused(Errno::ESRCH)) };
+    let deputy = away.members[at].deputy.pid();
     if away.members[at].carried.fds.get(&fd) != Some(&handle) {
         if away.members[at].stopping.is_some() {
             return Err(later());
@@ -149,10 +148,10 @@ pub fn pass(
             Ok(member) => away.members.insert(at, member),
             Err(error) => {
                 away.host.kill_guest(Some(owner));
-                return Err(failed(owner, error));
+                return Err(failed(deputy, error));
             }
         }
-        passed.map_err(|error| failed(owner, error))?;
+        passed.map_err(|error| failed(deputy, error))?;
         away.members[at].carried.fds.insert(fd, handle);
         away.members[at].carried.locked.remove(&fd);
     }
@@ -202,7 +201,7 @@ pub fn lock(
             Reply { result, bytes: vec![member.deputy.has_locks(fd, &member.carried.locked).into()] }
         }
         Ok(None) => later(),
-        Err(error) => failed(owner, error),
+        Err(error) => failed(member.deputy.pid(), error),
     }
 }
 

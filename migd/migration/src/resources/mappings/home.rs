@@ -163,7 +163,7 @@ impl AtHome {
         }
         match blockers.is_empty() {
             true => Ok(()),
-            false => Err(MoveError::Blocked(preflight::of_each(job.args.pid, blockers))),
+            false => Err(MoveError::Blocked(preflight::of_each(job.top.pid, blockers))),
         }
     }
 
@@ -258,7 +258,7 @@ impl HomeSide for AtHome {
     fn leave(&mut self, job: &Job, images: &mut [ProcessImage]) -> Result<(), MoveError> {
         self.shareable =
             Shareable::of(images.iter().map(|image| (image.pid, &image.mm.vmas[..], &image.files)));
-        let common = self.shareable.take_common_semaphores(job.args.pid, &self.cleared);
+        let common = self.shareable.take_common_semaphores(job.top.pid, &self.cleared);
         semaphores::leave_semaphores(job, &common, images)
     }
 

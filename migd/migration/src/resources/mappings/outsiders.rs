@@ -21,7 +21,7 @@ use std::os::fd::AsFd;
 impl AtHome {
     /// Looks at all other processes, while the subtree runs.
     pub fn clear_outsiders(&mut self, job: &Job, mut shareable: Shareable) -> Result<Cleared, MoveError> {
-        let semaphores = shareable.take_common_semaphores(job.args.pid, &Cleared::default());
+        let semaphores = shareable.take_common_semaphores(job.top.pid, &Cleared::default());
         if !semaphores.is_empty() {
             super::semaphores::check_semaphores(job)?;
         }
@@ -40,7 +40,7 @@ impl AtHome {
                 }
             }
         }
-        let (rivals, family) = (self.early_rivals(), Family::of(tree::descendants(job.args.pid)));
+        let (rivals, family) = (self.early_rivals(), Family::of(tree::descendants(job.top.pid)));
         let pids = family.outsiders().collect();
         let is_clear = shareable.blockers(&family).next().is_none();
         is_clear.then_some(Cleared { keys: shareable.keys, pids, rivals, semaphores: Vec::new() })
@@ -52,7 +52,7 @@ impl AtHome {
         let holds = now.keys.is_subset(&cleared.keys) && cleared.rivals == self.early_rivals();
         let family =
             Family::of(pids).with_cleared(if holds { cleared.pids.clone() } else { BTreeSet::new() });
-        let blockers = preflight::of_each(job.args.pid, now.blockers(&family));
+        let blockers = preflight::of_each(job.top.pid, now.blockers(&family));
         if blockers.is_empty() { Ok(()) } else { Err(MoveError::Blocked(blockers)) }
     }
 }

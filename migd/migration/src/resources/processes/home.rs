@@ -8,6 +8,7 @@ use crate::resources::interface::{Answered, Asked, HomeSide};
 use anyhow::Result;
 use checkpoint::inspect::tree;
 use linux::fd::pidfd_open;
+use linux::namespaces::{PidNamespace, inner_group, inner_id, inner_parent, inner_session};
 use linux::proc::status::Owner;
 use machine::process::{self, process_group};
 use nix::errno::Errno;
@@ -45,7 +46,9 @@ pub struct AtHome {
 impl HomeSide for AtHome {
     fn answer(&mut self, job: &mut Job, asked: &Asked<'_>) -> Option<Answered> {
         let reply = match asked.question.open()? {
-            Question::Identity(question) => identity(asked.pid, question).map(Reply::number),
+            Question::Identity(question) => {
+                identity(asked.pid, &job.top.numbers, question).map(Reply::number)
+            }
             Question::HasStrangers(group) => Ok(Reply::number(has_strangers(job, group))),
             Question::Deputy(owner, call) => call_deputy(job, owner, call),
         };
@@ -54,7 +57,7 @@ impl HomeSide for AtHome {
 
     fn attend(&mut self, job: &mut Job) {
         self.attend_surroundings(job);
-        self.new_pids.keep_clear(process::pid_max());
+        self.new_pids.keep_clear(process::pid_max(), &job.top.numbers);
     }
 
     fn release(&mut self, _: &mut Job) {
@@ -78,10 +81,11 @@ impl AtHome {
         match message {
             ToHome::Joined(pids) => self.joined = (away.host.number, pids),
             ToHome::Stat { pid, cpu_ms, rss_bytes, common_bytes, state, runnable } => {
+                let Some(outer) = away.numbers.outer(pid) else { return };
                 let [home_calls, home_bytes] = away.host.traffic.of_one(away.members.len());
                 let is_joined = self.joined.0 == away.host.number && self.joined.1.contains(&pid);
                 job.daemon.send(&HomeEvent::GuestStat {
-                    pid,
+                    pid: outer,
                     cpu_ms,
                     rss_bytes,
                     common_bytes,
@@ -95,11 +99,14 @@ impl AtHome {
             ToHome::Effort { requests, runnable, fed } => {
                 let [calls, bytes] = [&away.host.traffic.calls, &away.host.traffic.bytes]
                     .map(|count| count.load(Ordering::Relaxed));
+                let fed = fed.into_iter().filter_map(|pid| away.numbers.outer(pid)).collect();
                 job.daemon.send(&HomeEvent::Effort { requests, calls, bytes, runnable, fed });
             }
             ToHome::Used { cpu_ms } => _ = job.daemon.send(&HomeEvent::Used { cpu_ms }),
             ToHome::Event(SandboxEvent::WantsPids) => {
-                _ = away.host.tell(&ToHost::Pids(Blocks::Next(self.new_pids.further(process::pid_max()))))
+                _ = away.host.tell(&ToHost::Pids(Blocks::Next(
+                    self.new_pids.further(process::pid_max(), &away.numbers),
+                )))
             }
             ToHome::Event(SandboxEvent::PidsUnused { first }) => self.new_pids.release(first),
             ToHome::StartTimeSeen { pid } => {
@@ -122,14 +129,14 @@ impl AtHome {
             let _ = away.host.tell(&ToHost::Names { host, domain });
             self.names = Some(names);
         }
-        let Some(now) = process::parent(job.args.pid) else { return self.parent = None };
+        let Some(now) = process::parent(job.top.pid) else { return self.parent = None };
         if self.parent.as_ref().is_some_and(|(known, _)| *known == now) {
             return;
         }
         // The first parent is told too: it may have changed since the guest left.
         let pidfd = if now > 1 { pidfd_open(now).ok() } else { None };
         self.parent = Some((now, pidfd));
-        let _ = away.host.tell(&ToHost::Parent { pid: now });
+        let _ = away.host.tell(&ToHost::Parent { pid: inner_parent(job.top.pid).unwrap_or(0) });
     }
 }
 
@@ -139,7 +146,7 @@ fn call_deputy(job: &mut Job, owner: i32, call: DeputyCall) -> Result<Reply, Err
     match call {
         DeputyCall::Plain(nr, _) if !PLAIN.contains(&nr) => Err(Errno::ENOSYS),
         DeputyCall::Plain(libc::SYS_kill, [target, ..])
-            if Some((target as i32).wrapping_neg()) == process::process_group(owner) =>
+            if Some((target as i32).wrapping_neg()) == away.outer_pid(owner).and_then(inner_group) =>
         {
             Err(AT_HOME_ONLY)
         }
@@ -165,8 +172,9 @@ fn call_deputy(job: &mut Job, owner: i32, call: DeputyCall) -> Result<Reply, Err
 /// Whether a group has a process that is not of the job.
 pub fn has_strangers(job: &Job, group: i32) -> bool {
     let Place::Away(away) = &job.place else { return true };
-    let is_stranger =
-        |&pid: &i32| process_group(pid) == Some(group) && !away.family.contains(&pid) && tree::lives(pid);
+    let Some(group) = away.numbers.outer_group(group, &away.pids()) else { return false };
+    let is_of_job = |pid| inner_id(pid).is_some_and(|pid| away.family.contains(&pid));
+    let is_stranger = |&pid: &i32| process_group(pid) == Some(group) && !is_of_job(pid) && tree::lives(pid);
     linux::proc::pids().iter().any(is_stranger)
 }
 
@@ -174,12 +182,15 @@ pub fn has_strangers(job: &Job, group: i32) -> bool {
 pub fn forked(job: &mut Job, all: &[(ProcessIds, Owner)]) {
     let announced: Vec<ProcessIds> = all.iter().map(|(ids, _)| *ids).collect();
     let Place::Away(away) = &mut job.place else { return };
-    if let Err(error) = record::name(&job.args.record, away.pids(), announced.iter().map(|ids| ids.pid)) {
-        tracing::warn!(%error, "new deputies would be left if this shepherd were killed");
-    }
+    let name = |pids| {
+        if let Err(error) = record::name(&job.args.record, pids) {
+            tracing::warn!(%error, "new deputies would be left if this shepherd were killed");
+        }
+    };
+    name(record::with_new(away.pids(), &away.numbers, announced.iter().map(|ids| ids.pid)));
     announced.iter().for_each(|ids| away.make_way_for(*ids));
     for (ids, owner) in fork_order(&announced).into_iter().map(|at| all[at]) {
-        if away.member(ids.pid).is_some() || away.has_zombie(ids.pid) {
+        if away.member(ids.pid).is_some() || away.zombie(ids.pid).is_some() {
             continue;
         }
         if let Err(error) = away.fork_deputy(ids, owner, &job.users) {
@@ -193,22 +204,30 @@ pub fn forked(job: &mut Job, all: &[(ProcessIds, Owner)]) {
     // In its parent's group, a deputy would be in the foreground with a shell that has put it into the background.
     let groups: BTreeSet<i32> = announced.iter().map(|ids| ids.pgid).collect();
     groups.into_iter().for_each(|group| away.found_group(group));
-    let have =
-        announced.iter().map(|ids| ids.pid).filter(|&pid| away.member(pid).is_some() || away.has_zombie(pid));
+    let have = announced
+        .iter()
+        .map(|ids| ids.pid)
+        .filter(|&pid| away.member(pid).is_some() || away.zombie(pid).is_some());
     let pids = have.collect();
     let _ = away.host.tell(&ToHost::HaveDeputies { pids });
     if let Some(view) = &job.view {
         view.set_family(away.pids());
     }
-    job.pids = away.pids();
+    let pids = away.pids();
+    if !away.numbers.is_ours() {
+        name(pids.clone());
+    }
+    job.set_pids(pids);
 }
 
-fn identity(pid: i32, question: IdentityQuestion) -> Result<i32, Errno> {
+fn identity(deputy: i32, numbers: &PidNamespace, question: IdentityQuestion) -> Result<i32, Errno> {
+    // The process may be in a namespace below the deputy's.
+    let of_other = |other, key| numbers.number_of(numbers.outer(other)?, key);
     match question {
-        IdentityQuestion::ParentPid => Ok(process::parent(pid).unwrap_or(0)),
-        IdentityQuestion::ProcessGroup(0) => Ok(process::process_group(pid).unwrap_or(0)),
-        IdentityQuestion::Session(0) => Ok(process::session(pid).unwrap_or(0)),
-        IdentityQuestion::ProcessGroup(other) => process::process_group(other).ok_or(Errno::ESRCH),
-        IdentityQuestion::Session(other) => process::session(other).ok_or(Errno::ESRCH),
+        IdentityQuestion::ParentPid => Ok(inner_parent(deputy).unwrap_or(0)),
+        IdentityQuestion::ProcessGroup(0) => Ok(inner_group(deputy).unwrap_or(0)),
+        IdentityQuestion::Session(0) => Ok(inner_session(deputy).unwrap_or(0)),
+        IdentityQuestion::ProcessGroup(other) => of_other(other, "NSpgid").ok_or(Errno::ESRCH),
+        IdentityQuestion::Session(other) => of_other(other, "NSsid").ok_or(Errno::ESRCH),
     }
 }

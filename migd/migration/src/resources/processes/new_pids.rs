@@ -4,12 +4,13 @@
 //! A job has blocks of numbers, as locks on the bytes of a file that all shepherds of this home share. The file's contents say
 //! where the next block begins, so blocks go round as the kernel's counter does. That counter is moved past each block.
 
-use linux::next_pid;
+use linux::namespaces::PidNamespace;
 use nix::fcntl::{FcntlArg, fcntl};
 use std::fs::File;
 use std::ops::Range;
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::Path;
+use std::time::{Duration, Instant};
 
 /// The first block of a stay has this part of all numbers, and each further one twice as many as the last, up to the second part.
 const PARTS: (i32, i32) = (4096, 32);
@@ -21,6 +22,8 @@ const MOST: i32 = 16_384;
 
 /// Home's counter stays this part of all numbers away from the next block: more than it takes between two looks.
 const AHEAD: i32 = 32;
+/// How often the counter of a job's own PID namespace is looked at.
+const LOOK_EVERY: Duration = Duration::from_secs(1);
 
 /// The numbers that a job has reserved.
 #[derive(Default)]
@@ -29,6 +32,8 @@ pub struct NewPids {
     /// The same file, by which the job's own locks are seen too.
     all: Option<File>,
     blocks: Vec<Range<i32>>,
+    /// When the counter was last looked at.
+    looked: Option<Instant>,
 }
 
 fn flock(kind: i32, block: &Range<i32>) -> libc::flock {
@@ -40,22 +45,22 @@ impl NewPids {
     pub fn new(shared: &Path) -> NewPids {
         let open =
             || File::options().read(true).write(true).create(true).truncate(false).mode(0o600).open(shared);
-        NewPids { shared: open().ok(), all: open().ok(), blocks: Vec::new() }
+        NewPids { shared: open().ok(), all: open().ok(), ..NewPids::default() }
     }
 
     /// Reserves the first block of a stay on a host.
-    pub fn first(&mut self, pid_max: i32) -> Range<i32> {
-        self.reserve(pid_max / PARTS.0, pid_max, next_pid::last().unwrap_or(0))
+    pub fn first(&mut self, pid_max: i32, numbers: &PidNamespace) -> Range<i32> {
+        self.reserve(pid_max / PARTS.0, pid_max, numbers.last().unwrap_or(0), numbers)
     }
 
     /// Reserves a further block.
-    pub fn further(&mut self, pid_max: i32) -> Range<i32> {
+    pub fn further(&mut self, pid_max: i32, numbers: &PidNamespace) -> Range<i32> {
         let size = self.blocks.last().map_or(0, |block| 2 * block.len() as i32);
-        self.reserve(size.min(pid_max / PARTS.1), pid_max, next_pid::last().unwrap_or(0))
+        self.reserve(size.min(pid_max / PARTS.1), pid_max, numbers.last().unwrap_or(0), numbers)
     }
 
     /// Reserves up to `size` numbers. `counter`: the number that home has given out last.
-    fn reserve(&mut self, size: i32, pid_max: i32, counter: i32) -> Range<i32> {
+    fn reserve(&mut self, size: i32, pid_max: i32, counter: i32, numbers: &PidNamespace) -> Range<i32> {
         let mut cursor = [0; 4];
         self.shared.iter().for_each(|file| _ = file.read_at(&mut cursor, 0));
         // The kernel keeps the lowest numbers for the boot, and a sandbox has its memory holder at the top.
@@ -69,7 +74,7 @@ impl NewPids {
             let wanted = first..(first + size).min(all.end);
             let taken = self.taken(&wanted);
             let free = wanted.start..taken.as_ref().map_or(wanted.end, |taken| taken.start);
-            let end = free.clone().find(|&pid| !is_far(pid) || next_pid::is_in_use(pid)).unwrap_or(free.end);
+            let end = free.clone().find(|&pid| !is_far(pid) || numbers.is_in_use(pid)).unwrap_or(free.end);
             found = Some(first..end).filter(|block| {
                 block.len() as i32 >= LEAST && self.taken(block).is_none() && self.set(libc::F_WRLCK, block)
             });
@@ -111,12 +116,19 @@ impl NewPids {
     }
 
     /// Moves home's counter past the blocks of all jobs if it is about to reach one of this job's.
-    pub fn keep_clear(&self, pid_max: i32) {
+    pub fn keep_clear(&mut self, pid_max: i32, numbers: &PidNamespace) {
+        // Each look at the counter of a job's own namespace takes one of its numbers.
+        if self.blocks.is_empty()
+            || !numbers.is_ours() && self.looked.is_some_and(|at| at.elapsed() < LOOK_EVERY)
+        {
+            return;
+        }
+        self.looked = Some(Instant::now());
         let is_near = |last: i32, block: &Range<i32>| {
             (block.end - 2 - last).rem_euclid(pid_max) < block.len() as i32 + pid_max / AHEAD
         };
-        next_pid::skip(|last| {
-            let block = self.blocks.iter().find(|block| is_near(last, block))?;
+        numbers.skip(|last| {
+            let block = self.blocks.iter().find(|block| last < pid_max && is_near(last, block))?;
             let mut end = block.end;
             while let Some(taken) = self.taken(&(end..end + pid_max / AHEAD)) {
                 end = taken.end;
@@ -151,7 +163,7 @@ mod tests {
         // The blocks that are given up take the others round several times.
         for turn in 0..600 {
             let job = &mut jobs[turn % 20];
-            let block = job.reserve(1 << 15, pid_max, counter);
+            let block = job.reserve(1 << 15, pid_max, counter, &PidNamespace::default());
             assert!(
                 [block.start, block.end].iter().all(|pid| (pid - counter).abs() >= pid_max / 8),
                 "{block:?}"

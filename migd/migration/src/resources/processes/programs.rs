@@ -11,9 +11,10 @@ pub fn appears(job: &mut Job, pid: i32, appearance: &Appearance, program: &Progr
     let Place::Away(away) = &mut job.place else { return true };
     job.witnesses.look_again();
     // The host tells it again if the move fails.
-    let may_change = |member: &Member| member.deputy.pid() == pid && member.forked && !member.is_being_filled;
+    let may_change = |member: &Member| member.inner_pid() == pid && member.forked && !member.is_being_filled;
     let Some(at) = away.members.iter().position(may_change) else { return true };
     let mut member = away.members.remove(at);
+    let pid = member.deputy.pid();
     let now = job.view.as_ref().and_then(|view| view.inode_of_program(pid));
     if program.path.len() < libc::PATH_MAX as usize && Some(program.inode) != now {
         member.kept_until = None;
@@ -35,9 +36,9 @@ pub fn appears(job: &mut Job, pid: i32, appearance: &Appearance, program: &Progr
 }
 
 /// Whether a deputy has the program of its guest's image, whose name may be another file's by now.
-pub fn has_program(job: &Job, image: &ProcessImage) -> bool {
+pub fn has_program(job: &Job, deputy: i32, image: &ProcessImage) -> bool {
     match image.mm.nameless_program() {
-        Some(file) => job.view.as_ref().and_then(|view| view.inode_of_program(image.pid)) == Some(file.ino),
-        None => linux::proc::link(image.pid, "exe").is_ok_and(|now| now == image.mm.exe),
+        Some(file) => job.view.as_ref().and_then(|view| view.inode_of_program(deputy)) == Some(file.ino),
+        None => linux::proc::link(deputy, "exe").is_ok_and(|now| now == image.mm.exe),
     }
 }

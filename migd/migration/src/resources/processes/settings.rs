@@ -3,6 +3,7 @@
 
 use crate::syscalls::caller::{self, array_at, inner_id};
 use crate::syscalls::hooks::SupervisorHooks;
+use linux::namespaces::UserMaps;
 use linux::proc::process_of;
 use linux::proc::status::{Stat, Status};
 use linux::seccomp::Call;
@@ -146,7 +147,15 @@ pub fn changes_ids(call: &Call) -> bool {
         _ => "Gid",
     };
     let Ok(status) = Status::read(call.tid) else { return true };
-    let [real, effective, saved, files] = status.numbers(key)[..] else { return true };
+    // The call names ids as the caller's user namespace does.
+    let Ok(maps) = UserMaps::of(call.tid) else { return true };
+    let inner = |id| match &maps {
+        Some(maps) if key == "Uid" => maps.inner_user(id),
+        Some(maps) => maps.inner_group(id),
+        None => Some(id),
+    };
+    let ids: Vec<u32> = status.numbers(key).into_iter().filter_map(inner).collect();
+    let [real, effective, saved, files] = ids[..] else { return true };
     let wanted = |arg: usize, now: u32| [u32::MAX, now].contains(&(call.args[arg] as u32));
     let all_same = real == effective && effective == saved && saved == files;
     let stays = match call.nr {

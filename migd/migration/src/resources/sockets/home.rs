@@ -109,7 +109,14 @@ impl AtHome {
                 if matches!(request, AddressRequest::TryRoutePort(_)) {
                     close_old_sockets(job);
                 }
-                self.addresses.answer(&request, |said| job.users.rights(said))?
+                // Only the kernel knows whether the capabilities of a user namespace count for a port.
+                let is_open = |errno| {
+                    errno == Errno::EACCES
+                        && job.top.users.is_some()
+                        && matches!(request, AddressRequest::Hold(_))
+                };
+                let answer = self.addresses.answer(&request, |said| job.users.rights(said));
+                answer.map_err(|errno| if is_open(errno) { Errno::ENOBUFS } else { errno })?
             }
             Question::Socket { handle, request: SocketRequest::Await { sends } } => {
                 let file = asked.file(handle)?;
@@ -148,11 +155,12 @@ impl AtHome {
             Status::read(pid).ok().and_then(|it| it.credentials(0)).is_some_and(|it| it.owner() == person)
         };
         let free = away.members.iter().filter(|member| !member.image.supplement.is_confined);
-        let mut deputies: Vec<i32> = free.map(|member| member.deputy.pid()).collect();
+        let mut deputies: Vec<i32> =
+            free.filter(|member| fits(member.deputy.pid())).map(Member::inner_pid).collect();
         deputies.sort_by_key(|&pid| pid != owner);
         let (mut made, server) = (None, if family == libc::AF_UNIX { &to[..] } else { &[] });
         // A deputy that is stopped makes none.
-        let found = deputies.into_iter().filter(|&pid| fits(pid)).find_map(|pid| {
+        let found = deputies.into_iter().find_map(|pid| {
             let reply =
                 away.have_done(pid, |deputy| deputy.make_socket([family, kind], server, &mut made)).ok()?;
             Some((made.take()?, reply))

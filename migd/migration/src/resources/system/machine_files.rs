@@ -13,10 +13,12 @@ use linux::path_call::{PathCall, Purpose};
 use linux::proc::status::{Stat, Status};
 use linux::process_vm::only_tracers_force;
 use linux::{file_identity, private_fds};
+use nix::fcntl::{AT_FDCWD, OFlag, OpenHow, ResolveFlag, openat2};
 use nix::mount::{MsFlags, mount};
 use nix::sched::{CloneFlags, setns, unshare};
 use std::fs::{self, File};
 use std::io;
+use std::os::fd::AsFd;
 use std::path::{Component, Path, PathBuf};
 use wire::session::ToHome;
 
@@ -55,6 +57,8 @@ enum Goal<'a> {
     Terminal,
     /// The memory of a process is opened for writing.
     Memory,
+    /// The map of a user namespace, which tells the ids of the namespace above it.
+    IdMap,
     /// A name below `/dev` that a sandbox need not have.
     Device,
     /// The path leads on through a symbolic link.
@@ -86,6 +90,7 @@ fn goal_of(path: &Path, purpose: Purpose) -> Goal<'_> {
         ["ns", ..] | ["task", _, "ns", ..] if !looks => Goal::Home,
         // No guest has the capability to follow these links.
         ["map_files", _] => Goal::Home,
+        ["uid_map" | "gid_map"] if !looks => Goal::IdMap,
         ["mem"] if matches!(purpose, Purpose::Change | Purpose::Make) => Goal::Memory,
         ["task", _, name, ..] if is_among(SURROUNDINGS, name) => Goal::Home,
         [] | ["stat"] | ["task", _] | ["task", _, "stat"] if purpose == Purpose::Read => Goal::StartTime(pid),
@@ -165,6 +170,7 @@ impl OnHost {
             Goal::Home => return Ok(false),
             Goal::Terminal => return Ok(!self.adaptation.lock().home.has_nameless_terminal),
             Goal::Memory => return Ok(self.adaptation.lock().home.only_tracers_force == only_tracers_force()),
+            Goal::IdMap => return Ok(!self.adaptation.lock().home.has_own_users),
             Goal::Device => {
                 let is_wanted = || call.purpose == Purpose::Make || is_there(&at_home(&names_of(&path)));
                 return Ok(is_there(&path) || !is_wanted());
@@ -202,7 +208,10 @@ impl OnHost {
         // A file that is mounted already may be that of a deputy which has ended. Only home can tell that.
         if present.0 == identity(Path::new("/proc"))?.0 || present != identity(&served)? {
             // A mount in the folder of a process goes when the process ends.
-            mount(Some(&served), over.as_str(), None::<&str>, MsFlags::MS_BIND, None::<&str>)?;
+            let how = OpenHow::new().flags(OFlag::O_PATH | OFlag::O_CLOEXEC);
+            // An ordinary user may own home's mounts, so no link of these is followed.
+            let served = openat2(AT_FDCWD, &served, how.resolve(ResolveFlag::RESOLVE_NO_SYMLINKS))?;
+            linux::mounts::bind(served.as_fd(), Path::new(&over))?;
         }
         Ok(true)
     }

@@ -25,6 +25,8 @@ pub struct HomeMachine {
     pub has_nameless_terminal: bool,
     /// See [`linux::process_vm::only_tracers_force`].
     pub only_tracers_force: bool,
+    /// The job has a user namespace of its own.
+    pub has_own_users: bool,
 }
 
 impl HomeMachine {
@@ -41,6 +43,7 @@ impl HomeMachine {
             ticks_ahead: (offset_ns(pid) - offset_ns(std::process::id() as i32)) / 10_000_000,
             has_nameless_terminal: has_terminal && linux::pty::controlling(pid).is_none(),
             only_tracers_force: linux::process_vm::only_tracers_force(),
+            has_own_users: linux::namespaces::Namespaces::of(pid).has_own("user"),
         }
     }
 }

@@ -34,7 +34,7 @@ fn reply(job: &mut Job, asked: &Asked<'_>, question: Question) -> Result<Reply, 
         Question::Foreground { owner, handle, group, request, caller } => {
             let file = asked.file(handle)?;
             // Any deputy of the terminal's session can make the call.
-            let maker = if away.member(owner).is_some() && caller.is_none() { owner } else { asked.pid };
+            let maker = away.outer_pid(owner).filter(|_| caller.is_none()).unwrap_or(asked.pid);
             if !requests::may_set_foreground(file.as_fd(), (maker, caller), request)? {
                 return Ok(Reply::number(IN_BACKGROUND));
             }
@@ -43,7 +43,9 @@ fn reply(job: &mut Job, asked: &Asked<'_>, question: Question) -> Result<Reply, 
                 return Err(NO_DEPUTY);
             }
             away.found_group(group);
-            let reply = away.have_done(maker, |deputy| deputy.set_foreground(group));
+            let reply = away.have_done(away.numbers.inner(maker).ok_or(NO_DEPUTY)?, |deputy| {
+                deputy.set_foreground(group)
+            });
             job.witnesses.look_again();
             job.witnesses.complete(away);
             reply

@@ -5,6 +5,7 @@
 //! outside of the job's session; so that part is answered from the deputy's place in it.
 
 use super::messages::DESPITE_BACKGROUND;
+use linux::namespaces::{PidNamespace, inner_session};
 use linux::proc::status::Stat;
 use linux::terminal_ioctl;
 use linux::wait::kill;
@@ -18,15 +19,17 @@ const TIOCGSID: u32 = 0x5429;
 
 const TIOCGDEV: u32 = 0x8004_5432;
 
-/// A deputy, with the group and session of the caller if that is another process, or ahead of its deputy.
+/// A deputy, with the inner group and session of the caller if that is another process, or ahead of its deputy.
 pub type Caller = (i32, Option<(i32, i32)>);
 
 /// Makes the request on `file` for a guest.
 pub fn answer(file: BorrowedFd<'_>, caller: Caller, request: u64, value: u64, bytes: &[u8]) -> Reply {
     let told = |number: i32| Reply { result: 0, bytes: number.to_le_bytes().to_vec() };
     match (request as u32, Place::on(file, caller)) {
-        (TIOCGPGRP, Some(place)) => told(place.foreground.max(0)),
-        (TIOCGSID, Some(place)) => told(place.session),
+        (TIOCGPGRP, Some(place)) => {
+            told(PidNamespace::of(caller.0).inner_group(place.foreground.max(0), &[caller.0]))
+        }
+        (TIOCGSID, Some(place)) => told(inner_session(caller.0).unwrap_or(place.session)),
         (number, Some(place)) if terminal_ioctl::needs_foreground(number) && !place.may_change(request) => {
             Reply::number(IN_BACKGROUND)
         }
@@ -57,8 +60,10 @@ impl Place {
     /// The place of a caller whose controlling terminal is `file`.
     fn on(file: BorrowedFd<'_>, (deputy, own): Caller) -> Option<Place> {
         let place = Place::of(deputy).filter(|place| place.controls(file))?;
-        let (group, session) = own.unwrap_or((place.group, place.session));
-        (session == place.session).then_some(Place { group, ..place })
+        let Some((group, session)) = own else { return Some(place) };
+        // A group that home does not have yet is in the background.
+        let group = PidNamespace::of(deputy).outer_group(group, &[deputy]).unwrap_or(-1);
+        (Some(session) == inner_session(deputy)).then_some(Place { group, ..place })
     }
 
     /// Whether the process may change its terminal by this request. If not, its group is sent SIGTTOU.

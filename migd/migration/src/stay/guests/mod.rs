@@ -77,6 +77,8 @@ pub struct Guests {
     pub telling: Option<std::sync::mpsc::Receiver<()>>,
     /// Process group and session at home of each process that came, zombies included.
     pub relations: HashMap<i32, (i32, i32)>,
+    /// See [`wire::session::ToHost::OuterPids`].
+    pub outer_pids: HashMap<i32, i32>,
     /// The supervisors of the guests that have come. Their descendants have the same.
     pub supervisors: Vec<Supervisor>,
     /// A guest is in a Landlock domain at home.
@@ -101,6 +103,7 @@ impl Guests {
             appearances: HashMap::new(),
             telling: None,
             relations: HashMap::new(),
+            outer_pids: HashMap::new(),
             supervisors: Vec::new(),
             has_confined: false,
             pause: Pause::default(),
@@ -113,7 +116,7 @@ impl Guests {
     pub fn first(&self) -> Option<&Guest> {
         self.known
             .iter()
-            .find(|guest| self.welcome.as_ref().is_some_and(|welcome| welcome.pid == guest.inside))
+            .find(|guest| self.welcome.as_ref().is_some_and(|welcome| welcome.setup.root.pid == guest.inside))
     }
 
     /// The PIDs on this node of all living guests, parents first.
@@ -168,7 +171,9 @@ impl Guests {
     pub fn tell_daemon(&self, state: &str) {
         let Some(welcome) = &self.welcome else { return };
         let of_root = self.first();
-        let others = self.known.iter().filter(|guest| guest.inside != welcome.pid);
+        let others = self.known.iter().filter(|guest| guest.inside != welcome.setup.root.pid);
+        let at_home =
+            |inside| if welcome.has_own_pids { self.outer_pids.get(&inside).copied() } else { Some(inside) };
         self.stay.daemon.send(&HostEvent::Guest {
             home_pid: welcome.pid,
             home: welcome.home.clone(),
@@ -176,7 +181,7 @@ impl Guests {
             uid: welcome.uid,
             state: state.into(),
             command: welcome.command.clone(),
-            others: others.map(|guest| (guest.inside, guest.pid)).collect(),
+            others: others.filter_map(|guest| Some((at_home(guest.inside)?, guest.pid))).collect(),
         });
     }
 

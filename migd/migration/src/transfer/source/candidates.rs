@@ -1,11 +1,13 @@
 //! The processes of a subtree whose memory may go ahead.
 
+use crate::preflight::inner_ids;
 use checkpoint::inspect::family::sort_sharers;
 use checkpoint::inspect::relations::Relation;
 use checkpoint::inspect::tree;
 use checkpoint::live::is_copy_of;
 use checkpoint::restore::prefill::WORTH_A_FORK;
 use linux::kcmp::Shared;
+use linux::namespaces::PidNamespace;
 use linux::proc;
 use linux::proc::status::Status;
 use machine::process;
@@ -41,14 +43,15 @@ impl Candidate {
 
     fn among(root: i32, relations: Vec<Relation>) -> Vec<Candidate> {
         let living = relations.into_iter().filter(|relation| !relation.ended).take(MAX_FOLLOWED);
-        let candidate = |relation: Relation| {
-            let Relation { pid, pgid, sid, .. } = relation;
-            let ppid = if pid == root { 0 } else { relation.ppid };
-            Candidate { pid, ids: ProcessIds { pid, ppid, pgid, sid }, parent: (ppid != 0).then_some(ppid) }
+        let is_nested = !PidNamespace::of(root).is_ours();
+        let candidate = |Relation { pid, ppid, pgid, sid, .. }| {
+            let ids = if is_nested { inner_ids(pid)? } else { ProcessIds { pid, ppid, pgid, sid } };
+            let parent = (pid != root).then_some(ppid);
+            Some(Candidate { pid, ids: ProcessIds { ppid: parent.map_or(0, |_| ids.ppid), ..ids }, parent })
         };
-        let all: Vec<Candidate> = living.map(candidate).collect();
+        let all: Vec<Candidate> = living.filter_map(candidate).collect();
         // Processes whose parent has just ended are left out.
-        let known = |one: &&Candidate| one.ids.ppid == 0 || all.iter().any(|up| up.pid == one.ids.ppid);
+        let known = |one: &&Candidate| one.parent.is_none_or(|parent| all.iter().any(|up| up.pid == parent));
         all.iter().filter(known).copied().collect()
     }
 

@@ -19,7 +19,7 @@ use checkpoint::image::objects::ObjectKey;
 use checkpoint::restore::objects::Objects;
 use checkpoint::restore::prefill::Prefill;
 use homefs::HomeView;
-use machine::process;
+use linux::namespaces::inner_parent;
 use parking_lot::Mutex;
 use std::collections::BTreeSet;
 use std::fs::File;
@@ -74,9 +74,9 @@ impl MoveHome {
             }
             // From here on, retained memory is treated like memory that was placed ahead, and goes with that.
             let prefill = Prefill::of_kept(&member.image.mm, self.memory.arms);
-            self.memory.prefills.insert(member.deputy.pid(), Arc::new(Mutex::new(prefill)));
+            self.memory.prefills.insert(member.inner_pid(), Arc::new(Mutex::new(prefill)));
             member.is_being_filled = true;
-            kept.push(member.deputy.pid());
+            kept.push(member.inner_pid());
         }
         self.had_kept = !kept.is_empty();
         Ok(kept)
@@ -212,7 +212,7 @@ impl MoveHome {
         };
         let mut deputies = Deputies { members, objects, family, view: &view, host: &self.host };
         for (pid, prefill) in std::mem::take(&mut self.memory.prefills) {
-            let member = deputies.members.iter().find(|member| member.deputy.pid() == pid);
+            let member = deputies.members.iter().find(|member| member.inner_pid() == pid);
             // `ps` and `pkill -f` read these pages, which are among retained memory.
             if let Some(shown) = member.and_then(|member| pages_of_command(&member.image)) {
                 prefill.lock().leave_to_task(shown);
@@ -241,7 +241,7 @@ struct Deputies<'a> {
 
 impl Tasks for Deputies<'_> {
     fn has_ended(&self, pid: i32) -> Result<bool, MoveError> {
-        let has_deputy = self.members.iter().any(|member| member.deputy.pid() == pid);
+        let has_deputy = self.members.iter().any(|member| member.inner_pid() == pid);
         match has_deputy || self.family.contains(&pid) {
             true => Ok(!has_deputy),
             false => Err(MoveError::Failed(format!("memory of process {pid}, which has no deputy here"))),
@@ -251,8 +251,8 @@ impl Tasks for Deputies<'_> {
     /// The mappings may include the guest's own stub, at the address of the deputy's stub. Contents that can have no
     /// place yet are kept aside.
     fn in_stub(&mut self, pid: i32, _: &[Vma], act: &mut Act<'_>) -> Result<(), MoveError> {
-        let at = self.members.iter().position(|member| member.deputy.pid() == pid).ok_or(MoveError::Ended)?;
-        let locks = Locks::of(pid, &self.members[at].carried.locked);
+        let at = self.members.iter().position(|member| member.inner_pid() == pid).ok_or(MoveError::Ended)?;
+        let locks = Locks::of(self.members[at].deputy.pid(), &self.members[at].carried.locked);
         self.members[at].is_being_filled = true;
         let mut done = Ok(());
         let member = self.members.remove(at).while_frozen(|tracee, _| {
@@ -268,11 +268,11 @@ impl Tasks for Deputies<'_> {
     }
 
     fn parent(&self, pid: i32) -> Option<i32> {
-        process::parent(pid)
+        inner_parent(self.members.iter().find(|member| member.inner_pid() == pid)?.deputy.pid())
     }
 
     fn refork(&mut self, pid: i32, parent: i32, _: &[Vma]) -> Result<bool, MoveError> {
-        let place = |pid: i32| self.members.iter().position(|member| member.deputy.pid() == pid);
+        let place = |pid: i32| self.members.iter().position(|member| member.inner_pid() == pid);
         let Some((above, at)) = place(parent).zip(place(pid)).filter(|(above, at)| above < at) else {
             return Ok(false);
         };

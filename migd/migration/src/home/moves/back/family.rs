@@ -14,7 +14,7 @@ use checkpoint::deputy::{Deputy, children, pass_one, program, rights};
 use checkpoint::image::ProcessImage;
 use checkpoint::inspect::relations::{self, Relation};
 use checkpoint::restore::prefill::InheritedMemory;
-use machine::process::{self, process_group, session};
+use linux::namespaces::{PidNamespace, inner_group, inner_parent};
 use std::os::fd::AsFd;
 use wire::sandbox::ProcessIds;
 
@@ -24,10 +24,15 @@ const LARGE: u64 = 256 << 20;
 impl MoveHome {
     /// Makes deputies for the processes that come home without having one, and for the zombies that lead their sessions. All
     /// other deputies are frozen.
-    pub fn fork_deputies(&mut self, images: &[ProcessImage], users: &Users) -> Result<(), MoveError> {
+    pub fn fork_deputies(
+        &mut self,
+        images: &[ProcessImage],
+        users: &Users,
+        numbers: &PidNamespace,
+    ) -> Result<(), MoveError> {
         let zombies = || images.iter().flat_map(|image| &image.zombies);
         let is_new = |one: &Relation| match one.ended {
-            true => images.iter().any(|image| image.sid == one.pid) && session(one.pid).is_none(),
+            true => images.iter().any(|image| image.sid == one.pid) && !numbers.is_in_use(one.pid),
             false => self.frozen.iter().all(|frozen| frozen.image.pid != one.pid),
         };
         let new = relations::of_images(images).into_iter().filter(is_new);
@@ -52,12 +57,12 @@ impl MoveHome {
         all: &[ProcessImage],
         users: &Users,
     ) -> Result<(), MoveError> {
-        let deputies: Vec<i32> = self.frozen.iter().map(|frozen| frozen.image.pid).collect();
+        let deputies: Vec<i32> = self.frozen.iter().map(|frozen| frozen.tracee.pid()).collect();
         // A host's image lacks some capabilities, but a standby has nothing else.
         let creds = image.map(|image| users.find(image.creds.owner()).unwrap_or(&image.creds));
         let maker = Maker::among(&deputies, ids, creds)?;
         let relative = &mut self.frozen[maker.at];
-        let of = relative.tracee.pid();
+        let of = relative.image.pid;
         let inherits_memory =
             |image| all.iter().any(|parent| parent.pid == of && InheritedMemory::is_for(image, parent));
         let inheritor = (image.is_some_and(inherits_memory) && maker.other_user.is_none()).then_some(ids.pid);
@@ -93,7 +98,7 @@ impl MoveHome {
             let (pid, group, tracee) = (image.pid, image.pgid, &mut frozen.tracee);
             if image.sid == pid {
                 children::relate(tracee, pid, pid);
-            } else if group > 0 && process_group(pid) != Some(group) {
+            } else if group > 0 && inner_group(tracee.pid()) != Some(group) {
                 joiners.push(Joiner { pid, group, tracee });
             }
         }
@@ -116,7 +121,7 @@ impl MoveHome {
         let inherits_memory = !self.memory.prefills.contains_key(&pid)
             && all.iter().any(|parent| InheritedMemory::is_for(image, parent))
             && self.memory.is_worth_a_fork(ppid, &image.mm.vmas)
-            && process::parent(pid) == Some(ppid);
+            && inner_parent(member.deputy.pid()) == Some(ppid);
         let Some(parent) = self.frozen.iter_mut().find(|frozen| inherits_memory && frozen.image.pid == ppid)
         else {
             return Ok(member);
@@ -150,7 +155,7 @@ impl MoveHome {
         }
         // A host sends memory ahead only of programs that it has named, and the deputy has tried those.
         let has_memory = self.memory.prefills.get(&image.pid).is_some_and(|it| it.lock().is_whole());
-        if has_memory || programs::has_program(&home.job, image) {
+        if has_memory || programs::has_program(&home.job, frozen.tracee.pid(), image) {
             return Ok(());
         }
         let avoid: Vec<(u64, u64)> = image.mm.vmas.iter().map(|vma| (vma.start, vma.end)).collect();

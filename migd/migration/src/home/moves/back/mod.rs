@@ -66,7 +66,7 @@ pub fn move_home(
     drop(hold);
     match outcome {
         Outcome::Moved if !released.is_empty() => {
-            home.job.pids = released;
+            home.job.set_pids(released);
             home.job.place = Place::Home;
             if let Some(tracking) = tracking {
                 record::remove(&home.job.args.record);
@@ -90,7 +90,8 @@ pub fn move_home(
         _ if !members.is_empty() => {
             // A deputy that was parked again knows only of the stop in its image.
             host.ask_stops();
-            let away = Away { host, members, family, objects, rest: None };
+            let away =
+                Away { host, members, family, numbers: home.job.top.numbers.clone(), objects, rest: None };
             // The daemon kills the processes of a record that is `refilling`, whoever has their PIDs by then.
             let (pid, node) = (home.job.args.pid, away.host.name.clone());
             let back = Record { pid, epoch, node, refilling: false, pids: away.pids(), lost: None };
@@ -124,21 +125,22 @@ pub fn fill_from(
     let Place::Away(away) = std::mem::replace(&mut home.job.place, Place::Gone) else {
         return Err(MoveError::Ended);
     };
-    let Away { host, members, family, objects, .. } = *away;
+    let Away { host, members, family, numbers, objects, .. } = *away;
     let move_state = MoveState::new(0, home.job.next_epoch(), MoveParams::default());
     let mut way = MoveHome { members, family, objects, takes_locks: true, ..MoveHome::new(move_state, host) };
-    way.memory.pages.inbound.intake.charge_to(images.first().map(|image| image.pid));
+    way.memory.pages.inbound.intake.charge_to(way.members.first().map(|member| member.deputy.pid()));
     if let Err(error) = way.fill(home, images, stream) {
         way.abort_target(home);
         let MoveHome { host, members, family, objects, .. } = way;
-        home.job.place = Place::Away(Box::new(Away { host, members, family, objects, rest: None }));
+        home.job.place = Place::Away(Box::new(Away { host, members, family, numbers, objects, rest: None }));
         return Err(error);
     }
     way.commit(home);
     if let Some(error) = &way.move_state.why {
         tracing::error!(pid = home.job.args.pid, %error, "a process did not go on from its checkpoint");
     }
-    (home.job.pids, home.job.place) = (way.released, Place::Home);
+    home.job.set_pids(way.released);
+    home.job.place = Place::Home;
     Ok(())
 }
 
@@ -235,7 +237,7 @@ impl Phases for MoveHome {
         if !self.filled {
             return vec![HomeEvent::TargetFailed];
         }
-        let first = self.frozen.first().map_or(home.job.args.pid, |frozen| frozen.tracee.pid());
+        let first = self.frozen.first().map_or(home.job.top.pid, |frozen| frozen.tracee.pid());
         process::await_clock(self.seen_ns, || process::clocks_of_ns(first).0);
         home.release();
         self.sockets = MovingSockets::default();
@@ -267,8 +269,8 @@ impl Phases for MoveHome {
         let mut all = std::mem::take(&mut self.frozen);
         let mut members = Vec::with_capacity(all.len());
         while let Some(frozen) = all.pop() {
-            let pid = frozen.tracee.pid();
-            if !goes_on(pid) {
+            let pid = frozen.image.pid;
+            if !goes_on(frozen.tracee.pid()) {
                 self.host.kill_guest(Some(pid));
                 continue;
             }
@@ -376,7 +378,9 @@ impl MoveHome {
     fn keep_cpu_times(&self, home: &Home) {
         let family = || self.frozen.iter().map(|frozen| (&frozen.tracee, &frozen.image));
         cpu_usage::go_on(family());
-        let times = family().map(|(_, image)| (image.pid, Elsewhere::of(image.pid, image))).collect();
+        let times = family()
+            .map(|(deputy, image)| (deputy.process(), Elsewhere::of(deputy.process(), image)))
+            .collect();
         home.job.daemon.send(&control::HomeEvent::UsedElsewhere { times });
     }
 }

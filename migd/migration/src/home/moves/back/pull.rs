@@ -88,7 +88,7 @@ impl Pull {
 
     /// From here on the process, which is stopped in its stub, gets missing pages when it touches them.
     pub fn attend(&mut self, tracee: &mut Tracee, vmas: &[Vma], pages: &Pages) -> Result<(), MoveError> {
-        let pid = tracee.pid();
+        let pid = tracee.inner_pid();
         if !self.has(pid) {
             return Ok(());
         }
@@ -163,7 +163,7 @@ pub fn pull_the_rest(home: &mut Home, mut pulling: Pulling) -> Option<PulledFigu
 fn end_incomplete(home: &mut Home, detail: &str) {
     tracing::error!(pid = home.job.args.pid, %detail, "a process was lost");
     home.is_lost = true;
-    notice::lost(home.job.args.pid, home.job.args.stderr, detail, None);
+    notice::lost(home.job.top.pid, home.job.args.stderr, detail, None);
     watchdog::end_with_children(&home.job.pids);
     home.job.place = Place::Gone;
     home.gone(Fate::Lost, detail);

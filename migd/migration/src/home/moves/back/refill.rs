@@ -37,7 +37,7 @@ impl MoveHome {
         self.seen_ns = images.iter().map(|image| image.misc.clocks_ns.0).max().unwrap_or(0);
         let node = self.host.name.clone();
         let deputies = self.members.iter().map(|member| member.deputy.pid()).collect();
-        let pids = record::with_new(deputies, images.iter().map(|image| image.pid));
+        let pids = record::with_new(deputies, &home.job.top.numbers, images.iter().map(|image| image.pid));
         let refilling = Record {
             pid: home.job.args.pid,
             epoch: self.move_state.epoch - 1,
@@ -66,13 +66,13 @@ impl MoveHome {
         let mut members = std::mem::take(&mut self.members);
         // The leader of a session ends when the deputies of the session's orphans are made.
         let ended = members.extract_if(.., |member| {
-            let pid = member.deputy.pid();
+            let pid = member.inner_pid();
             !images.iter().any(|image| image.pid == pid || image.sid == pid)
         });
         ended.for_each(|member| leaders::end(member.deputy, images));
         let mut died = None;
         for image in images {
-            let Some(at) = members.iter().position(|member| member.deputy.pid() == image.pid) else {
+            let Some(at) = members.iter().position(|member| member.inner_pid() == image.pid) else {
                 continue;
             };
             let mut member = match self.inherit(members.remove(at), image, images) {
@@ -95,7 +95,7 @@ impl MoveHome {
             died = died.or(self.freeze_one(member, stopped).err());
         }
         died.map_or(Ok(()), Err)?;
-        self.fork_deputies(images, &home.job.users)?;
+        self.fork_deputies(images, &home.job.users, &home.job.top.numbers)?;
         self.end_leaders(images)?;
         let places: BTreeMap<i32, usize> = images.iter().map(|image| image.pid).zip(0..).collect();
         self.frozen.sort_by_key(|frozen| places.get(&frozen.image.pid).copied());
@@ -118,7 +118,7 @@ impl MoveHome {
 
     fn freeze_one(&mut self, member: Member, stopped: bool) -> Result<(), MoveError> {
         let Member { deputy, image, carried, forked, continued, .. } = member;
-        let pid = deputy.pid();
+        let pid = deputy.inner_pid();
         let (tracee, queued) = deputy.freeze().inspect_err(|_| self.host.kill_guest(Some(pid)))?;
         let frozen = Frozen::new(tracee, image, carried, false);
         self.frozen.push(Frozen { queued, forked, stopped, continued, ..frozen });
@@ -144,7 +144,9 @@ impl MoveHome {
         let objects =
             receive_objects(stream, &self.memory.pages.inbound.intake, &mut |image| self.objects.give(image));
         let objects = objects.map_err(MoveError::failed)?;
-        let mut makers = Makers { shared: BTreeMap::new(), pipes, objects: &objects };
+        let is_contained = home.job.top.namespaces.has_own("mnt");
+        let mut makers = Makers { shared: BTreeMap::new(), pipes, objects: &objects, is_contained };
+        let pids: Vec<i32> = self.frozen.iter().map(|frozen| frozen.tracee.pid()).collect();
         let sockets = self.make_sockets(home, images, &mut makers)?;
         home.resources.each().for_each(|resource| resource.begin_return());
         let mut next = Some(0);
@@ -154,8 +156,7 @@ impl MoveHome {
             };
             // The parent must be one of those that come: whatever the image says, the memory of no other
             // process is read.
-            let parent =
-                images[..who].iter().find(|parent| parent.pid == image.ppid).map(|parent| parent.pid);
+            let parent = images[..who].iter().position(|parent| parent.pid == image.ppid).map(|at| pids[at]);
             frozen.prefill = self.memory.take(image.pid);
             frozen.inherited_memory = self.memory.inherited_memories.remove(&image.pid);
             // Memory that comes late is registered with another userfaultfd, so writes to it cannot be
@@ -176,11 +177,12 @@ impl MoveHome {
         for (image, frozen) in images.iter().zip(&mut self.frozen) {
             reports::take_stops(&mut frozen.tracee, image.pid, images).map_err(MoveError::failed)?;
         }
-        let pids: Vec<i32> = images.iter().map(|image| image.pid).collect();
+
         restore::watch_closed(images, &pids).map_err(MoveError::failed)?;
         images
             .iter()
-            .try_for_each(proc_files::go_to_marks)
+            .zip(pids)
+            .try_for_each(|(image, pid)| proc_files::go_to_marks(pid, image))
             .map_err(|error| MoveError::while_("reading its list of mappings", error))?;
         self.sockets = sockets;
         objects.seal().map(|segments| segments.keep()).map_err(MoveError::failed)
@@ -198,7 +200,7 @@ impl MoveHome {
                 let is_shared = self.frozen.iter().any(|frozen| frozen.carried.shared.contains(&handle));
                 home.resources.files.file_in_flight(&home.job, handle, file, is_shared)
             }
-            _ if moving::may_be_in_flight(file) => makers.make(file, images[0].pid, sockets),
+            _ if moving::may_be_in_flight(file) => makers.make(file, self.frozen[0].tracee.pid(), sockets),
             _ => Err(MoveError::failed("no such file can come home")),
         };
         let mut in_flight = |sockets: &MovingSockets| {
@@ -232,6 +234,8 @@ struct Makers<'a> {
     /// Pipes that the processes have among themselves.
     pipes: Pipes,
     objects: &'a Objects,
+    /// The deputies have mounts of their own.
+    is_contained: bool,
 }
 
 impl Makers<'_> {
@@ -244,6 +248,7 @@ impl Makers<'_> {
             FileKind::Maps(_) if file.link.ends_with(b"maps") => descriptors::open_of_proc(file, deputy),
             FileKind::Proc { .. } => descriptors::open_of_proc(file, deputy),
             FileKind::Directory | FileKind::Path { .. } => descriptors::open_by_path(file, deputy),
+            FileKind::LocalDevice if self.is_contained => descriptors::open_by_path(file, deputy),
             _ => restore::make_local(file).map_err(MoveError::failed),
         };
         if file.shared == 0 {
@@ -335,8 +340,9 @@ fn refill(
     tracee.make_way(&wanted)?;
     let unknown: Vec<i32> = image.zombies.iter().map(|zombie| zombie.pid).collect();
     deputy::reap_ended_children(tracee, &unknown)?;
+    let pid = tracee.pid();
     let locks = home.resources.files.place_files(&home.job, tracee, image, carried, &mut |file| {
-        files.makers.make(file, image.pid, files.sockets)
+        files.makers.make(file, pid, files.sockets)
     })?;
     // The deputy of a guest that stopped a moment ago has not been sent its stop yet, or has had no CPU to take it.
     let is_continued = queued.iter().any(|info| deputy::signal_number(info) == libc::SIGCONT);

@@ -34,7 +34,7 @@ type Likeness = (u64, u64, u32);
 /// until the freeze, as the process may close a file meanwhile: a program that it has written must run then, a lock must be
 /// free, and a pipe must end.
 pub fn files_ahead(job: &Job) -> Option<(FilesImage, Ahead)> {
-    let (pid, view) = (job.args.pid, job.view.as_ref()?);
+    let (pid, view) = (job.top.pid, job.view.as_ref()?);
     let mut files = inspect::files::read(pid, &Family::of(vec![pid])).ok()?;
     let by_file = files.by_file();
     let may_stay = |(index, file): (usize, &OpenFile)| match file.kind {

@@ -8,8 +8,8 @@ use checkpoint::deputy::{self, Locks};
 use checkpoint::image::{FileKind, OpenFile, ProcessImage};
 use checkpoint::inspect::tree;
 use checkpoint::tracee::Tracee;
+use linux::namespaces::{Namespaces, PidNamespace, in_root_of};
 use linux::proc::status::Status;
-use linux::rights::Rights;
 use nix::errno::Errno;
 use nix::fcntl::{AT_FDCWD, FcntlArg, OFlag, OpenHow, ResolveFlag, fcntl, openat2};
 use nix::sys::statfs::{PROC_SUPER_MAGIC, fstatfs};
@@ -119,20 +119,24 @@ impl AtHome {
 /// so the path must follow no link, and not lead to this process, whose threads may see all of it.
 pub fn open_of_proc(file: &OpenFile, deputy: i32) -> Result<OwnedFd, MoveError> {
     let path = Path::new(OsStr::from_bytes(&file.link));
+    let numbers = PidNamespace::of(deputy);
     let open = || {
-        let proc = File::open("/proc")?;
         let below = Path::new(".").join(path.strip_prefix("/proc").map_err(io::Error::other)?);
-        let is_ours = |name: &OsStr| Path::new("/proc/self/task").join(name).exists();
+        let is_ours = |name: &OsStr| numbers.is_ours() && Path::new("/proc/self/task").join(name).exists();
         if below.iter().any(|name| name == "..") || below.iter().nth(1).is_some_and(is_ours) {
             return Err(io::ErrorKind::PermissionDenied.into());
         }
         let flags = file.flags as i32 & (libc::O_ACCMODE | libc::O_NONBLOCK) | libc::O_CLOEXEC;
         let how = OpenHow::new().flags(OFlag::from_bits_retain(flags));
         let how = how.resolve(ResolveFlag::RESOLVE_BENEATH | ResolveFlag::RESOLVE_NO_SYMLINKS);
-        with_rights_of(deputy, || openat2(&proc, &below, how))
+        let place =
+            OpenHow::new().flags(OFlag::O_PATH | OFlag::O_CLOEXEC).resolve(ResolveFlag::RESOLVE_NO_SYMLINKS);
+        Ok(as_deputy(deputy, || openat2(openat2(AT_FDCWD, "/proc", place)?, &below, how))??)
     };
-    let opened = open().or_else(|error| match file.kind {
-        FileKind::Proc { pid: pid @ 1.. } if error.kind() == io::ErrorKind::NotFound || !tree::lives(pid) => {
+    let opened = open().or_else(|error: io::Error| match file.kind {
+        FileKind::Proc { pid: pid @ 1.. }
+            if error.kind() == io::ErrorKind::NotFound || !numbers.outer(pid).is_some_and(tree::lives) =>
+        {
             of_an_ended_process(file)
         }
         _ => Err(error),
@@ -146,24 +150,25 @@ pub fn open_of_proc(file: &OpenFile, deputy: i32) -> Result<OwnedFd, MoveError> 
 /// no link and not lead into `/proc`.
 pub fn open_for_confined(path: &[u8], deputy: i32) -> io::Result<OwnedFd> {
     let how = OpenHow::new().flags(OFlag::O_RDONLY | OFlag::O_NONBLOCK | OFlag::O_NOCTTY | OFlag::O_CLOEXEC);
-    with_rights_of(deputy, || {
+    let opened = as_deputy(deputy, || {
         let file = openat2(AT_FDCWD, path, how.resolve(ResolveFlag::RESOLVE_NO_SYMLINKS))?;
         if fstatfs(&file)?.filesystem_type() == PROC_SUPER_MAGIC { Err(Errno::EACCES) } else { Ok(file) }
-    })
+    });
+    Ok(opened??)
 }
 
 /// Opens a folder or a place that was not home's on the host, such as one in `/dev`, by its path and with the deputy's rights.
 pub fn open_by_path(file: &OpenFile, deputy: i32) -> Result<OwnedFd, MoveError> {
-    let opened = rights_of(deputy).and_then(|rights| rights.act(|| checkpoint::restore::make_local(file)));
+    let opened = as_deputy(deputy, || checkpoint::restore::make_local(file));
     opened.map_err(MoveError::failed)?.map_err(MoveError::failed)
 }
 
-fn with_rights_of(deputy: i32, open: impl FnOnce() -> nix::Result<OwnedFd> + Send) -> io::Result<OwnedFd> {
-    Ok(rights_of(deputy)?.act(open)??)
-}
-
-fn rights_of(deputy: i32) -> io::Result<Rights> {
-    Ok(Rights::of(&Status::read(deputy)?.credentials(0).ok_or(io::ErrorKind::InvalidData)?))
+/// Does `work` with the rights of a deputy, and among its mounts.
+fn as_deputy<T: Send>(deputy: i32, work: impl FnOnce() -> T + Send) -> io::Result<T> {
+    let creds = Status::read(deputy)?.credentials(0).ok_or(io::ErrorKind::InvalidData)?;
+    let namespaces = Namespaces::of(deputy);
+    let rights = crate::rights::at_home(&creds, namespaces.has_own("user"));
+    if namespaces.has_own("mnt") { in_root_of(deputy, || rights.act(work))? } else { rights.act(work) }
 }
 
 /// Stands in for a file of a process that is gone. Such files only answer with errors, so that of any ended task will do.

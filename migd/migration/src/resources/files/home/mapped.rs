@@ -53,7 +53,8 @@ impl FileSource for DeputyFiles<'_> {
         let open = |&(file, writable): &(&MappedFile, bool)| {
             let ours = self.view.file_at(&file.path);
             if !self.locks.is_empty()
-                && let Ok(found) = ours.as_ref().map_or_else(|| stat(file.path.as_slice()), fstat)
+                && let path = [format!("/proc/{}/root", tracee.pid()).as_bytes(), &file.path].concat()
+                && let Ok(found) = ours.as_ref().map_or_else(|| stat(path.as_slice()), fstat)
                 && let Some(fd) = self.locks.to_map(&found, writable)
                 && !homefs::is_another_file(tracee.pid(), fd, file)
             {

@@ -25,7 +25,7 @@ use wire::session::Reply;
 
 impl HomeSide for AtHome {
     fn prepare(&mut self, job: &Job, _: &Inventories) -> Result<(), MoveError> {
-        *self = AtHome::of(job.args.pid);
+        *self = AtHome::of(job.top.pid);
         Ok(())
     }
 

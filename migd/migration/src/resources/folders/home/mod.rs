@@ -44,7 +44,7 @@ impl AtHome {
             return Offer { folders, user, are_in_use: true, has_locks: !self.locked.is_empty() };
         }
         self.through_home.clear();
-        let Some(subtree) = (!job.args.shared.is_empty()).then(|| Subtree::running(job.args.pid)).flatten()
+        let Some(subtree) = (!job.args.shared.is_empty()).then(|| Subtree::running(job.top.pid)).flatten()
         else {
             return Offer::default();
         };

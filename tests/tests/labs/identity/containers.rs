@@ -1,0 +1,113 @@
+//! Tests that jobs with namespaces of their own move: containers, and jobs that an ordinary user has restored.
+
+use std::path::Path;
+use systest::lab::{Lab, Running, wait_until};
+use systest::{setting, skip};
+
+const TENANT: &str = include_str!("../../../programs/identity/containers/tenant.py");
+const FILTERED: &str = include_str!("../../../programs/identity/containers/filtered.py");
+const USER: &str = "setpriv --reuid 65534 --regid 65534 --clear-groups";
+const BUBBLEWRAP: &str = "bwrap --unshare-all --hostname box --ro-bind / / --tmpfs /tmp --proc /proc --dev /dev \
+    --bind /srv/w /srv/w";
+
+fn has(program: &str) -> bool {
+    let is_there = Path::new(program).exists();
+    if !is_there {
+        skip(&format!("{program} is not installed"));
+    }
+    is_there
+}
+
+/// Starts the job `box` in a new folder `/srv/w`, and waits until its program is ready. `how`: the words before `python3`.
+fn start(lab: &Lab, how: &str, program: &str) -> Running {
+    lab.sh("node1", "rm -rf /srv/w; mkdir -m 777 /srv/w; install -m 600 -o 9 /dev/null /srv/w/secret").ok();
+    lab.put("w/job.py", program);
+    let mut running =
+        lab.start("node1", &format!("cd /srv/w; {how} /usr/bin/python3 -u job.py $(hostname -i) 7700"));
+    wait_until("its start", || lab.srv("node1", "w/ready").exists() || !running.runs());
+    assert!(running.runs(), "{:?}", running.end());
+    running
+}
+
+/// Moves the job from node to node and home, and has it do a round at each place, where it must stay. Returns what it prints.
+fn tour(lab: &Lab, mut running: Running, moves: usize) -> String {
+    for (round, node) in (1..=moves).zip(["node2", "node3", "node1"].into_iter().cycle()) {
+        lab.migrate("box", node);
+        lab.put(&format!("w/ask.{round}"), "");
+        wait_until("a round", || lab.srv("node1", &format!("w/done.{round}")).exists() || !running.runs());
+        assert!(running.runs(), "round {round}: {:?}", running.end());
+        let is_there = lab.processes("node1").iter().any(|process| process["node"] == node);
+        assert!(is_there, "it has left {node}: {}", lab.log("node1"));
+    }
+    lab.put("w/stop", "");
+    let said = running.end().ok();
+    lab.await_end("box");
+    said
+}
+
+fn moves_unchanged(lab: &Lab, how: &str) {
+    let moves = setting("CONTAINER_MOVES", 4);
+    assert_eq!(tour(lab, start(lab, how, TENANT), moves), format!("{moves} rounds\n"), "{how}");
+}
+
+#[test]
+fn a_container_of_bubblewrap_moves() {
+    let lab = still_lab!(3);
+    if !has("/usr/bin/bwrap") {
+        return;
+    }
+    for (who, options) in [(USER, ""), (USER, "--uid 0 --gid 0 --cap-add ALL"), ("", "")] {
+        moves_unchanged(&lab, &format!("{who} mosrun -J box {BUBBLEWRAP} {options}"));
+        let facts = lab.read("w/ready");
+        for fact in ["'server outside': 'ENETUNREACH'", "'read-only mount': 'EROFS'", "'secret': 'EACCES'"] {
+            assert!(facts.contains(fact), "{facts}");
+        }
+    }
+}
+
+#[test]
+fn seccomp_filters_hold_wherever_the_job_is() {
+    let lab = still_lab!(3);
+    let running = start(&lab, &format!("{USER} mosrun -J box"), FILTERED);
+    assert_eq!(tour(&lab, running, 4), "EMLINK EXDEV True\n".repeat(4));
+}
+
+/// A job of three processes that counts. Each line passes a pipe, and comes with a signal to the first process.
+const COUNTER: &str = include_str!("../../../programs/identity/containers/counter.sh");
+
+/// Starts the counter as an ordinary user, saves and ends it, and has it go on as the job `box`.
+fn restored(lab: &Lab, options: &str) -> Running {
+    lab.sh("node1", "mkdir -m 777 /srv/w").ok();
+    lab.put("w/counter.sh", COUNTER);
+    let start = |job, how: &str| {
+        lab.start_job(job, &format!("cd /srv/w; {USER} mosrun -J {job} {how} >/dev/null 2>&1"))
+    };
+    let first = start("first", "bash counter.sh");
+    lab.await_file("w/ready");
+    lab.until("node1", &format!("cd /srv/w; {USER} mosctl checkpoint job:first --to saved"));
+    lab.sh("node1", "mosctl kill -s KILL job:first").ok();
+    first.end();
+    lab.await_end("first");
+    let running = start("box", &format!("{options} -R saved"));
+    lab.put("w/alive", "");
+    lab.await_file("w/restored");
+    running
+}
+
+#[test]
+fn a_job_that_an_ordinary_user_has_restored_moves() {
+    let lab = still_lab!(3);
+    tour(&lab, restored(&lab, ""), 4);
+    assert_eq!(lab.read("w/log"), "1 1 same\n2 2 same\n3 3 same\n4 4 same\n");
+}
+
+#[test]
+fn a_restored_job_with_checkpoints_outlives_its_host() {
+    let lab = still_lab!(3);
+    let running = restored(&lab, "-A 1h -C later");
+    lab.migrate("box", "node3");
+    lab.kill_host_shepherds("node3");
+    lab.await_restart();
+    tour(&lab, running, 3);
+    assert_eq!(lab.read("w/log"), "1 1 same\n2 2 same\n3 3 same\n");
+}
