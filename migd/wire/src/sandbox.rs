@@ -31,6 +31,13 @@ pub struct Setup {
     pub ancestors: Vec<ProcessIds>,
 }
 
+impl Setup {
+    /// The PID by which guests reach the process that opens their files. That is PID 1, unless a guest has this number.
+    pub fn helper(&self) -> i32 {
+        if self.root.pid == 1 { self.new_pids.end - 1 } else { 1 }
+    }
+}
+
 /// A process, and how it is related.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ProcessIds {

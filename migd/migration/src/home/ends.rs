@@ -35,6 +35,13 @@ impl Home {
             return Ok(false);
         }
         let Place::Away(away) = &mut self.job.place else { return Ok(true) };
+        if pid == 1 {
+            // The others have died with it, and its deputy cannot end before theirs.
+            away.members
+                .extract_if(.., |other| other.inner_pid() != 1)
+                .for_each(|other| other.deputy.kill_and_reap());
+            self.job.witnesses.attend(None);
+        }
         let detail = format!("it ended on {node}");
         // The deputy takes its time to end, and the guest's parent may have said already that the locks are free.
         let locked = away.member(pid).map(|member| Vec::from_iter(member.carried.locked.clone()));

@@ -91,7 +91,7 @@ pub fn blockers(pid: i32) -> Vec<Blocker> {
     let namespaces = Namespaces::of(pid);
     let (has_mounts, has_pids) = (namespaces.has_own("mnt"), namespaces.has_own("pid"));
     let found = [
-        (has_pids && inner_id(pid) == Some(1), "it is the first process of its PID namespace"),
+        (has_pids && is_reaper(pid), "it keeps the PID namespace of the processes below it"),
         (
             (has_mounts || has_pids) && !has_own_proc(pid),
             "its container has no /proc of its own PID namespace, and a host would give it one",

@@ -82,6 +82,11 @@ pub fn make(setup: &Setup, fork_all: &dyn Fn() -> Result<()>) -> Result<Option<A
 }
 
 impl Ancestors {
+    /// The parent of a guest that is PID 1, which lies outside of its namespace.
+    pub fn outside(ends: File) -> Ancestors {
+        Ancestors { pids: Vec::new(), parent: 0, ends }
+    }
+
     /// Becomes readable when a child of an ancestor has something to tell.
     pub fn as_fd(&self) -> BorrowedFd<'_> {
         self.ends.as_fd()
@@ -187,7 +192,7 @@ impl Line<'_> {
 /// stops it (setpgid(2)).
 pub fn take_place(ids: &ProcessIds, has_ancestors: bool) {
     let (own, group) = (Pid::from_raw(0), Pid::from_raw(ids.pgid));
-    if has_ancestors && ids.sid == ids.pid && setsid().is_ok() {
+    if (has_ancestors || ids.pid == 1) && ids.sid == ids.pid && setsid().is_ok() {
         return;
     }
     let _ = setpgid(own, own);

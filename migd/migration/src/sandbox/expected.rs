@@ -6,6 +6,7 @@
 use super::ancestors::{self, Ancestors};
 use super::family::{Family, await_made, hold_still};
 use super::files::{self, Given, Sources};
+use super::first::First;
 use super::protocol::Member;
 use super::sessions::Tops;
 use anyhow::{Context, Result, bail};
@@ -77,25 +78,39 @@ struct Orders {
 }
 
 /// Makes processes that wait for their orders, and their ancestors.
-pub fn make(announced: &[ProcessIds], setup: &Setup) -> Result<(Vec<Expected>, Option<Ancestors>)> {
+pub fn make(
+    announced: &[ProcessIds],
+    setup: &Setup,
+    first: Option<First>,
+) -> Result<(Vec<Expected>, Option<Ancestors>)> {
     for (at, ids) in announced.iter().enumerate() {
         let known = ids.ppid == 0 || announced[..at].iter().any(|other| other.pid == ids.ppid);
-        if ids.pid <= 1 || !known || announced[..at].iter().any(|other| other.pid == ids.pid) {
+        if ids.pid <= i32::from(first.is_none())
+            || !known
+            || announced[..at].iter().any(|other| other.pid == ids.pid)
+        {
             bail!("there cannot be a guest with PID {} whose parent is {}", ids.pid, ids.ppid);
         }
     }
     let pairs: std::io::Result<Vec<_>> = announced.iter().map(|_| UnixStream::pair()).collect();
     let (ours, theirs): (Vec<UnixStream>, Vec<UnixStream>) =
         pairs.context("cannot make pairs of sockets")?.into_iter().unzip();
-    let tops = Tops::of(&announced.iter().map(relation).collect::<Vec<_>>(), &[], setup);
-    let waiting = Waiting { announced, setup, tops, sockets: RefCell::new((ours, theirs)) };
-    let fork_all = || waiting.tops.fork_first(&|who| waiting.spawn(who));
-    let ancestors = ancestors::make(setup, &fork_all)?;
+    let waiting = Waiting::of(announced, setup, (ours, theirs));
+    let ancestors = match first {
+        Some(first) => Some(first.announce(announced, &waiting.sockets.borrow().1)?),
+        None => ancestors::make(setup, &|| waiting.tops.fork_first(&|who| waiting.spawn(who)))?,
+    };
     let (ours, theirs) = waiting.sockets.take();
     drop(theirs);
     let expected = announced.iter().zip(ours).map(|(&ids, socket)| Expected { ids, socket });
     let expected = expected.map(Expected::await_there).collect::<Result<_>>()?;
     Ok((expected, ancestors))
+}
+
+/// Has the caller wait as the first of these processes, and make the others. It returns only after a failure.
+pub fn wait_as_first(announced: &[ProcessIds], setup: &Setup, sockets: Vec<UnixStream>) -> Result<()> {
+    let Err(error) = Waiting::of(announced, setup, (Vec::new(), sockets)).wait_as(0);
+    Err(error)
 }
 
 /// The processes that are to be made.
@@ -107,7 +122,16 @@ struct Waiting<'a> {
     sockets: RefCell<(Vec<UnixStream>, Vec<UnixStream>)>,
 }
 
-impl Waiting<'_> {
+impl<'a> Waiting<'a> {
+    fn of(
+        announced: &'a [ProcessIds],
+        setup: &'a Setup,
+        sockets: (Vec<UnixStream>, Vec<UnixStream>),
+    ) -> Waiting<'a> {
+        let tops = Tops::of(&announced.iter().map(relation).collect::<Vec<_>>(), &[], setup);
+        Waiting { announced, setup, tops, sockets: RefCell::new(sockets) }
+    }
+
     fn spawn(&self, who: usize) -> Result<()> {
         let pid = self.announced[who].pid;
         match fork(0, Some(pid)).with_context(|| format!("cannot make a process with PID {pid}"))? {
@@ -267,7 +291,7 @@ pub fn complete(
     for (index, member) in members.iter().enumerate() {
         files::check(&member.files)?;
         let known = member.ppid == 0 || members[..index].iter().any(|other| other.pid == member.ppid);
-        if member.pid <= 1 || !known {
+        if member.pid <= 0 || member.pid == setup.helper() || !known {
             bail!("the image is not consistent: a process without a parent");
         }
     }

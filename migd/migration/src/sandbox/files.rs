@@ -309,7 +309,7 @@ fn open_file(file: &OpenFile, sources: Sources<'_>) -> Result<OwnedFd> {
         | FileKind::SignalFd { .. }
         | FileKind::RouteSocket
         | FileKind::UnusedSocket { .. } => Ok(make_local(file)?),
-        FileKind::Memfd | FileKind::Regular { .. } => open_object(file, sources.objects),
+        FileKind::Memfd | FileKind::Regular { .. } => open_object(file, sources),
         // This holds the numbers until the guest opens the file with its own rights.
         FileKind::Proc { .. } => Ok(open("/dev/null", OFlag::O_RDONLY | OFlag::O_CLOEXEC, Mode::empty())?),
         _ => bail!("this kind of file cannot be made on another node"),
@@ -397,9 +397,9 @@ fn forget_name(directory: &OwnedFd) {
 }
 
 /// Opens an object, with a file description of its own.
-fn open_object(file: &OpenFile, objects: &Numbers) -> Result<OwnedFd> {
-    let object = objects.get(&(file.stat.0, file.stat.1)).context("its contents have not come")?;
-    let path = format!("/proc/1/fd/{object}");
+fn open_object(file: &OpenFile, sources: Sources<'_>) -> Result<OwnedFd> {
+    let object = sources.objects.get(&(file.stat.0, file.stat.1)).context("its contents have not come")?;
+    let path = format!("/proc/{}/fd/{object}", sources.setup.helper());
     let opened = open(path.as_str(), flags_of(file), Mode::empty())?;
     if file.pos != 0 {
         let pos = i64::try_from(file.pos).context("a position out of range")?;

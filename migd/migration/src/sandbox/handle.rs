@@ -68,6 +68,7 @@ pub struct Sandbox {
     child: Child,
     socket: UnixStream,
     init: i32,
+    helper: i32,
     guests: Vec<i32>,
     /// PIDs of the guests in the sandbox, each with that of its parent.
     known: Vec<(i32, i32)>,
@@ -98,6 +99,7 @@ impl Sandbox {
             child,
             socket,
             init: 0,
+            helper: 1,
             guests: Vec::new(),
             known: Vec::new(),
             waiting: VecDeque::new(),
@@ -112,6 +114,7 @@ impl Sandbox {
     /// Finishes a sandbox for these guests. The other end of its device must be served already.
     pub fn settle(&mut self, setup: &Setup) -> Result<(), SandboxError> {
         self.ancestors = setup.ancestors.iter().map(|ids| ids.pid).collect();
+        self.helper = setup.helper();
         match self.command(&Command::Setup(setup.clone())) {
             // guest-init has told why it has ended.
             Ok(()) | Err(SandboxError::Ended) => {}
@@ -142,7 +145,7 @@ impl Sandbox {
 
     /// Whether the sandbox could take other guests. PID 1 cannot make processes once it has a second thread.
     pub fn is_plain(&self) -> bool {
-        !self.writes_back && !self.gone && self.traced.is_empty()
+        !self.writes_back && !self.gone && self.traced.is_empty() && self.helper == 1
     }
 
     /// Ends all processes but PID 1. [`Sandbox::settle`] may follow.
@@ -198,6 +201,11 @@ impl Sandbox {
     /// PID of the sandbox's PID 1 as the caller sees it.
     pub fn init(&self) -> i32 {
         self.init
+    }
+
+    /// See [`Setup::helper`].
+    pub fn helper(&self) -> i32 {
+        self.helper
     }
 
     /// Starts processes (parents come before their children) that [`Sandbox::spawn`] later gives the rest

@@ -6,6 +6,7 @@
 use super::ancestors::Ancestors;
 use super::expected::{self, Expected};
 use super::files::{self, Objects, Offered};
+use super::first::{self, First};
 use super::guard::Guard;
 use super::mounts::{self, Stage};
 use super::numbering::Numbering;
@@ -30,7 +31,7 @@ use std::os::unix::net::UnixStream;
 use std::path::PathBuf;
 use std::time::Duration;
 use wire::local;
-use wire::sandbox::{SandboxEvent, Setup};
+use wire::sandbox::{ProcessIds, SandboxEvent, Setup};
 
 /// How many changes of state are taken in one go, so that commands are not kept waiting.
 const REAP_BATCH: usize = 256;
@@ -93,8 +94,14 @@ fn serve(socket: &UnixStream, stage: &Stage) -> Result<()> {
         None => return Ok(()),
     };
     namespaces::settle(&setup)?;
+    let mut first = None;
+    if setup.root.pid == 1 {
+        drop(numbering);
+        let (guest, inner) = first::split(socket, stage, &setup)?;
+        (first, numbering) = (Some(guest), inner);
+    }
     mounts::enter(stage, &mut numbering, &setup)?;
-    Init::start(socket, setup, numbering)?.run()
+    Init { first, ..Init::start(socket, setup, numbering)? }.run()
 }
 
 /// Mounts shared folders. Their servers may refuse root, so PID 1 and the tasks that it makes open the guests' files as their user.
@@ -113,6 +120,8 @@ struct Init<'a> {
     /// PIDs of the guests whose parent is PID 1 or an ancestor.
     tops: Vec<i32>,
     ancestors: Option<Ancestors>,
+    /// The process that is to become a guest with PID 1, until it is expected.
+    first: Option<First>,
     /// Processes that exist before the rest of their state is known.
     expected: Vec<Expected>,
     /// The objects from which the guests' descriptors and mappings are made.
@@ -146,6 +155,7 @@ impl<'a> Init<'a> {
             children,
             tops: Vec::new(),
             ancestors: None,
+            first: None,
             expected: Vec::new(),
             objects: Objects::new(),
             opened: Vec::new(),
@@ -286,7 +296,7 @@ impl<'a> Init<'a> {
                 }
             }
             Command::Expect(announced) => {
-                let made = expected::make(&announced, &self.setup).map(|made| {
+                let made = expected::make(&announced, &self.setup, self.first.take()).map(|made| {
                     (self.expected, self.ancestors) = made;
                     Report::Done
                 });
@@ -330,6 +340,11 @@ impl<'a> Init<'a> {
     fn spawn(&mut self, members: &[Member]) -> Result<()> {
         if !self.tops.is_empty() {
             bail!("there are guests in this sandbox already");
+        }
+        if self.first.is_some() {
+            let ids = |&Member { pid, ppid, pgid, sid, .. }: &Member| ProcessIds { pid, ppid, pgid, sid };
+            let announced = Vec::from_iter(members.iter().map(ids));
+            (self.expected, self.ancestors) = expected::make(&announced, &self.setup, self.first.take())?;
         }
         let expected = std::mem::take(&mut self.expected);
         self.tops = expected::complete(members, expected, &self.setup, &self.objects, &mut self.ancestors)?;

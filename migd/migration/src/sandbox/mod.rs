@@ -21,6 +21,7 @@
 //! | `files` | the guests' descriptors |
 //! | `write_back` | sends home what guests write into mapped files |
 //! | `init` | PID 1: starts the leader, reaps, reports |
+//! | `first` | an inner namespace for a guest that is PID 1 itself |
 //!
 //! guest-init starts with the shepherd. While home and the shepherd greet each other, it makes the namespaces, PID 1, and
 //! the mounts that are the same for all guests. Then it waits to hear whose sandbox it is.
@@ -36,6 +37,7 @@ mod children;
 mod expected;
 mod family;
 mod files;
+mod first;
 mod guard;
 mod handle;
 mod init;

@@ -84,6 +84,11 @@ pub fn furnish(stage: &Stage) -> Result<Numbering> {
     let uncovered = stage.dev.join(UNCOVERED.trim_start_matches("/dev/"));
     DirBuilder::new().recursive(true).mode(0o700).create(&uncovered).context("cannot make a directory")?;
     bind(&stage.root, &uncovered)?;
+    mount_proc(stage)
+}
+
+/// Mounts the `/proc` of the caller's PID namespace, over any other.
+pub fn mount_proc(stage: &Stage) -> Result<Numbering> {
     let flags = MsFlags::MS_NOSUID | MsFlags::MS_NODEV | MsFlags::MS_NOEXEC;
     mount(Some("proc"), &stage.proc, Some("proc"), flags, NONE).context("cannot mount /proc")?;
     dup2_stdin(File::open(&stage.proc).context("cannot open /proc")?).context("cannot keep /proc open")?;

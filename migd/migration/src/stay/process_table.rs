@@ -22,6 +22,8 @@ pub struct ProcessTable {
     pub pids: BTreeSet<i32>,
     /// Their PIDs in the sandbox.
     inside: BTreeSet<i32>,
+    /// A guest is PID 1 of an inner namespace.
+    has_first: bool,
     /// Numbers at home of the groups and sessions in which the guests came, by their numbers in the sandbox. Not every one of
     /// home's can be made here.
     groups: HashMap<i32, i32>,
@@ -47,7 +49,12 @@ impl Found {
     pub fn of(pid: i32) -> Option<Found> {
         let status = Status::read(pid).ok()?;
         let inside = |key| status.numbers(key).last().map_or(0, |&number| number as i32);
-        let parent = status.decimal("PPid").and_then(|parent| inner_id(parent as i32));
+        let is_first = status.inner_id()? == 1;
+        let parent = if is_first {
+            Some(0)
+        } else {
+            status.decimal("PPid").and_then(|parent| inner_id(parent as i32))
+        };
         let ids = ProcessIds {
             pid: status.inner_id()?,
             ppid: parent?,
@@ -78,6 +85,7 @@ impl ProcessTable {
             init,
             pids,
             inside,
+            has_first: at_home.contains_key(&1),
             has_groups: groups.len() > 1,
             groups,
             sessions,
@@ -186,12 +194,13 @@ impl Stay {
     /// The PID on this node of a process of the sandbox.
     pub fn pid_here(&self, inside: i32) -> Option<i32> {
         let init = self.process_table.lock().init;
-        tree::descendants(init).into_iter().find(|&pid| inner_id(pid) == Some(inside))
+        tree::descendants(init).into_iter().find(|&pid| pid != init && inner_id(pid) == Some(inside))
     }
 
     /// Whether a number in the sandbox is that of PID 1, or of another process that is no guest.
     pub fn is_helper(&self, inside: i32) -> bool {
-        inside == 1 || self.process_table.lock().inside.contains(&inside)
+        let process_table = self.process_table.lock();
+        if inside == 1 { !process_table.has_first } else { process_table.inside.contains(&inside) }
     }
 
     /// Whether a process of the sandbox, by its number there, is a guest.

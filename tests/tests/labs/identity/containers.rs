@@ -1,11 +1,16 @@
 //! Tests that jobs with namespaces of their own move: containers, and jobs that an ordinary user has restored.
 
+use serde_json::Value;
 use std::path::Path;
 use systest::lab::{Lab, Running, wait_until};
 use systest::{setting, skip};
 
 const TENANT: &str = include_str!("../../../programs/identity/containers/tenant.py");
 const FILTERED: &str = include_str!("../../../programs/identity/containers/filtered.py");
+const FIRST: &str = include_str!("../../../programs/identity/containers/first.py");
+/// Makes `/srv/image`, the root of a container that gets this machine's `/usr`.
+const IMAGE: &str = "mkdir /srv/image; cd /srv/image; mkdir -p usr proc dev sys etc srv/w; mkdir -m 1777 tmp
+    for name in bin lib lib64 sbin; do ln -s usr/$name $name; done; cp /etc/passwd /etc/group etc";
 const USER: &str = "setpriv --reuid 65534 --regid 65534 --clear-groups";
 const BUBBLEWRAP: &str = "bwrap --unshare-all --hostname box --ro-bind / / --tmpfs /tmp --proc /proc --dev /dev \
     --bind /srv/w /srv/w";
@@ -26,11 +31,16 @@ fn start(lab: &Lab, how: &str, program: &str) -> Running {
         lab.start("node1", &format!("cd /srv/w; {how} /usr/bin/python3 -u job.py $(hostname -i) 7700"));
     wait_until("its start", || lab.srv("node1", "w/ready").exists() || !running.runs());
     assert!(running.runs(), "{:?}", running.end());
+    // A runtime may start its container as an orphan, which the daemon finds later.
+    let is_program = |process: &Value| {
+        process["command"].as_str().is_some_and(|text| text.starts_with("/usr/bin/python3"))
+    };
+    wait_until("the daemon's look", || lab.processes("node1").iter().any(is_program));
     running
 }
 
-/// Moves the job from node to node and home, and has it do a round at each place, where it must stay. Returns what it prints.
-fn tour(lab: &Lab, mut running: Running, moves: usize) -> String {
+/// Moves the job from node to node and home, and has it do a round at each place, where it must stay.
+fn travel(lab: &Lab, mut running: Running, moves: usize) -> Running {
     for (round, node) in (1..=moves).zip(["node2", "node3", "node1"].into_iter().cycle()) {
         lab.migrate("box", node);
         lab.put(&format!("w/ask.{round}"), "");
@@ -39,6 +49,12 @@ fn tour(lab: &Lab, mut running: Running, moves: usize) -> String {
         let is_there = lab.processes("node1").iter().any(|process| process["node"] == node);
         assert!(is_there, "it has left {node}: {}", lab.log("node1"));
     }
+    running
+}
+
+/// [`travel`], and the job's end. Returns what it prints.
+fn tour(lab: &Lab, running: Running, moves: usize) -> String {
+    let running = travel(lab, running, moves);
     lab.put("w/stop", "");
     let said = running.end().ok();
     lab.await_end("box");
@@ -56,12 +72,64 @@ fn a_container_of_bubblewrap_moves() {
     if !has("/usr/bin/bwrap") {
         return;
     }
-    for (who, options) in [(USER, ""), (USER, "--uid 0 --gid 0 --cap-add ALL"), ("", "")] {
+    for (who, options) in [(USER, ""), (USER, "--uid 0 --gid 0 --cap-add ALL --as-pid-1"), ("", "")] {
         moves_unchanged(&lab, &format!("{who} mosrun -J box {BUBBLEWRAP} {options}"));
         let facts = lab.read("w/ready");
         for fact in ["'server outside': 'ENETUNREACH'", "'read-only mount': 'EROFS'", "'secret': 'EACCES'"] {
             assert!(facts.contains(fact), "{facts}");
         }
+    }
+}
+
+#[test]
+fn a_container_of_apptainer_moves() {
+    let lab = still_lab!(3);
+    let folder = systest::build::binaries().with_file_name("programs").join("apptainer/bin");
+    let apptainer =
+        format!("env HOME=/srv/w PATH={}:/usr/bin:/bin apptainer exec --bind /usr:/usr:ro", folder.display());
+    let options = "--containall --net --network none --hostname box --writable-tmpfs";
+    lab.sh("node1", IMAGE).ok();
+    if lab.sh("node1", &format!("{USER} {apptainer} {options} /srv/image true")).status != 0 {
+        return skip("an ordinary user cannot run Apptainer here: run tests/setup, with micromamba");
+    }
+    moves_unchanged(
+        &lab,
+        &format!("{USER} mosrun -J box {apptainer},/srv/w {options} --pwd /srv/w /srv/image"),
+    );
+}
+
+#[test]
+fn a_container_of_podman_moves() {
+    let lab = still_lab!(3);
+    let podman = "podman --root /srv/pods --runroot /run/pods --runtime runc --cgroup-manager cgroupfs --events-backend none";
+    let run = format!("{podman} run --rm --network none --pids-limit=-1 -v /usr:/usr:ro");
+    if lab.sh("node1", &format!("{IMAGE}; tar -c . | {podman} import - image && {run} image true")).status
+        != 0
+    {
+        return skip("podman cannot run a container here");
+    }
+    moves_unchanged(&lab, &format!("mosrun -J box {run} -v /srv/w:/srv/w -w /srv/w image"));
+}
+
+#[test]
+fn the_first_process_of_a_namespace_moves_and_takes_the_others_with_its_end() {
+    let lab = still_lab!(3);
+    if !has("/usr/bin/bwrap") {
+        return;
+    }
+    for (end, moves, status) in [("exit", 4, 3), ("fault", 1, 139), ("never", 1, 137)] {
+        let how = format!(
+            "ulimit -c 0; END={end} mosrun -J box bwrap --dev-bind / / --proc /proc --unshare-pid --as-pid-1"
+        );
+        let running = travel(&lab, start(&lab, &how, FIRST), moves);
+        lab.put("w/stop", "");
+        if end == "never" {
+            lab.sh("node1", "pkill -KILL -f '^/usr/bin/python3 -u job.py'").ok();
+        }
+        let ran = running.end();
+        assert_eq!((ran.status, ran.stdout), (status, "1 0 7 None\n".repeat(moves)), "{}", ran.stderr);
+        lab.await_gone(&["node1", "node2"], "sleep 1000");
+        lab.await_end("box");
     }
 }
 

@@ -381,8 +381,9 @@ fn rebuild(host: &mut Host, epoch: u64) -> anyhow::Result<Vec<Built>> {
             note_directory(image, tracee, &token)?;
         }
     }
-    let common = CommonFiles::of(sandbox, images.len());
-    let mut files = InSandbox { by_path: incoming.tasks.files.clone(), objects: &objects, numbers, common };
+    let (helper, common) = (sandbox.helper(), CommonFiles::of(sandbox, images.len()));
+    let mut files =
+        InSandbox { by_path: incoming.tasks.files.clone(), objects: &objects, numbers, helper, common };
     let users =
         welcome.setup.users.as_ref().map(UserMaps::make).transpose().context("making its user namespace")?;
     host.origin.users = users

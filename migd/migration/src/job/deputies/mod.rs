@@ -187,6 +187,11 @@ pub fn signal_for(pid: i32, info: &SigInfo) -> ToHost {
 /// Ends a deputy as its guest has ended. If that fails, the deputy is killed.
 pub fn end_deputy(deputy: Deputy, status: i32) {
     let pid = deputy.pid();
+    // The kernel lets no signal but SIGKILL end a traced PID 1. Shells and runtimes report a signal by this status.
+    let signal =
+        libc::WIFSIGNALED(status).then(|| libc::WTERMSIG(status)).filter(|&signal| signal != libc::SIGKILL);
+    let status =
+        signal.filter(|_| deputy.inner_pid() == 1).map_or(status, |signal| libc::W_EXITCODE(128 + signal, 0));
     match End::from_status(status) {
         Some(end) => {
             if let Err(error) = deputy.end(end)

@@ -238,7 +238,8 @@ fn signal_group(calls: &Supervision, call: &Call) -> Outcome {
         0 => group_of(call.tid),
         target => target.wrapping_neg(),
     };
-    if group <= 1 || calls.hooks.is_stand_in(group) {
+    // The target -1 means all processes.
+    if group < 1 || call.args[0] as i32 == -1 || calls.hooks.is_stand_in(group) {
         return retreat(call);
     }
     if calls.hooks.has_group(group) {

@@ -69,6 +69,10 @@ impl Guests {
         if let (Some(pid), libc::SIGKILL) = (pid, signal) {
             return self.kill_one(pid);
         }
+        // Only a process outside of its namespace can stop or kill a PID 1.
+        if let Some(first) = self.with_deputy(1).filter(|_| pid.is_none_or(|pid| pid == 1)) {
+            let _ = linux::wait::kill(first, signal);
+        }
         let local_children = if pid.is_none() { self.local_children() } else { Vec::new() };
         let Some(sandbox) = &mut self.sandbox else { return };
         let meant = self.known.iter_mut().filter(|guest| pid.is_none_or(|pid| pid == guest.inside));

@@ -76,6 +76,8 @@ pub struct InSandbox<'a> {
     pub objects: &'a Objects,
     /// Descriptors of the sandbox's PID 1, by those of this shepherd.
     pub numbers: HashMap<i32, i32>,
+    /// See [`Sandbox::helper`].
+    pub helper: i32,
     /// Only a large job has this.
     pub common: Option<CommonFiles<'a>>,
 }
@@ -121,7 +123,12 @@ impl<'a> CommonFiles<'a> {
             self.kept.extend(keys.into_iter().zip(numbers));
         }
         let _lifted = Lifted::of(tracee.pid(), &[libc::RLIMIT_NOFILE]);
-        let init = tracee.must(0, "finding PID 1", libc::SYS_pidfd_open, [1, 0, 0, 0, 0, 0])? as u64;
+        let init = tracee.must(
+            0,
+            "finding PID 1",
+            libc::SYS_pidfd_open,
+            [self.sandbox.helper() as u64, 0, 0, 0, 0, 0],
+        )? as u64;
         let take =
             |&fd: &i32| Call::must("taking a file", libc::SYS_pidfd_getfd, [init, fd as u64, 0, 0, 0, 0]);
         let close = Call::must("closing a file", libc::SYS_close, [init, 0, 0, 0, 0, 0]);
@@ -150,7 +157,7 @@ impl FileSource for InSandbox<'_> {
 
     fn take_in(&mut self, tracee: &mut Tracee, ours: i32) -> Result<i32, RestoreError> {
         let lost = || RestoreError::Unfit("an object that the sandbox does not have".into());
-        let path = format!("/proc/1/fd/{}", self.numbers.get(&ours).ok_or_else(lost)?);
+        let path = format!("/proc/{}/fd/{}", self.helper, self.numbers.get(&ours).ok_or_else(lost)?);
         restore::open_inside(tracee, path.as_bytes(), true)
     }
 }

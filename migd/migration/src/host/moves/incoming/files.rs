@@ -95,7 +95,7 @@ impl Opened {
         let late: BTreeSet<u32> = files.fds.iter().filter(|fd| is_taken(fd)).map(|fd| fd.file).collect();
         files.fds.retain(|fd| !late.contains(&fd.file));
         // Pipes are not among the files that go ahead, so none needs an owner.
-        take(tracee, &files, &BTreeSet::from([orders_at()]), &mut |files| {
+        take(tracee, &files, &BTreeSet::from([orders_at()]), sandbox.helper(), &mut |files| {
             sandbox.open(files, Owner::default())
         })?;
         // Closing a file that is written asks home each time, which must not happen in the freeze.
@@ -117,6 +117,7 @@ impl Opened {
         tracee: &mut Tracee,
         files: &FilesImage,
         program: &[u8],
+        helper: i32,
         open: &mut Open<'_>,
     ) -> anyhow::Result<Program> {
         let is_free = files.fds.iter().all(|fd| fd.fd != program_at());
@@ -133,7 +134,7 @@ impl Opened {
         keep.extend(matches!(program, Program::Open(_)).then_some(program_at()));
         let mut rest = files.clone();
         rest.fds.retain(|fd| !is_there(fd));
-        take(tracee, &rest, &keep, open)?;
+        take(tracee, &rest, &keep, helper, open)?;
         let moved = there.iter().filter(|(pos, index)| *pos != files.files[*index].pos);
         let first = files.first_fds();
         let seek = |&(_, index): &(u64, usize)| {
@@ -226,6 +227,7 @@ fn take(
     tracee: &mut Tracee,
     files: &FilesImage,
     keep: &BTreeSet<i32>,
+    helper: i32,
     open: &mut Open<'_>,
 ) -> anyhow::Result<()> {
     let made: Vec<usize> = files_to_open(files).collect();
@@ -258,7 +260,7 @@ fn take(
             free_number(&used, most_descriptors()).context("it uses all descriptors that there may be")?;
         let first = lowest(&taken);
         taken.insert(door);
-        calls.push(Call::must("finding PID 1", libc::SYS_pidfd_open, [1, 0, 0, 0, 0, 0]));
+        calls.push(Call::must("finding PID 1", libc::SYS_pidfd_open, [helper as u64, 0, 0, 0, 0, 0]));
         expected.push(Some(first));
         if first != door {
             let place = [first as u64, door as u64, libc::O_CLOEXEC as u64, 0, 0, 0];

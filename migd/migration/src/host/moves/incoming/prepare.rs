@@ -161,12 +161,16 @@ impl Incoming {
                 tracee.suspend_filters().context("suspending the filter")?;
             }
             let opened = std::mem::take(&mut self.prepared.entry(image.pid).or_default().opened);
-            programs.push(opened.complete(tracee, &image.files, image.mm.program(), &mut |rest| {
-                match is_alone {
+            programs.push(opened.complete(
+                tracee,
+                &image.files,
+                image.mm.program(),
+                sandbox.helper(),
+                &mut |rest| match is_alone {
                     true => sandbox.open(rest, image.creds.owner()),
                     false => sandbox.open_of(who, rest),
-                }
-            })?);
+                },
+            )?);
         }
         Ok(programs)
     }
