@@ -71,12 +71,14 @@ pub struct Folder {
 impl Folder {
     /// Looks at a folder. An error says why no guest can use it directly.
     pub fn find(name: &Path, user: &Rights) -> Result<Folder, String> {
-        let ((tell, told), name, user) = (mpsc::channel(), name.to_owned(), user.clone());
-        // The thread is left behind if the server is silent.
-        linux::threads::spawn("folder", move || tell.send(user.act(|| Folder::look(name))))
-            .map_err(|error| error.to_string())?;
-        let answer = told.recv_timeout(ANSWER_LIMIT).map_err(|_| "its server does not answer")?;
-        answer.map_err(|error| error.to_string())?
+        let (name, user) = (name.to_owned(), user.clone());
+        in_time(move || user.act(|| Folder::look(name)))?.map_err(|error| error.to_string())?
+    }
+
+    /// Fails if the folder's server is silent. Some calls would wait for it beyond any signal.
+    pub fn check_server(&self) -> Result<(), String> {
+        let path = self.path.clone();
+        in_time(move || _ = nix::sys::statvfs::statvfs(&path))
     }
 
     fn look(name: PathBuf) -> Result<Folder, String> {
@@ -150,6 +152,13 @@ impl Folder {
     pub fn has(&self, path: &[u8]) -> bool {
         Path::new(OsStr::from_bytes(path)).starts_with(&self.path)
     }
+}
+
+/// Has a thread ask a server. The thread is left behind if the server is silent.
+fn in_time<T: Send + 'static>(ask: impl FnOnce() -> T + Send + 'static) -> Result<T, String> {
+    let (tell, told) = mpsc::channel();
+    linux::threads::spawn("folder", move || _ = tell.send(ask())).map_err(|error| error.to_string())?;
+    told.recv_timeout(ANSWER_LIMIT).map_err(|_| "its server does not answer".into())
 }
 
 /// Checks what a mount alone decides.

@@ -61,10 +61,13 @@ pub fn write_back(folders: &Folders, user: &Rights, pid: i32, image: &ProcessIma
 /// Has this node's kernel learn what other clients have changed in the folders.
 pub fn refresh(folders: &Folders, user: &Rights) -> Result<(), String> {
     for folder in folders.loose() {
-        let failed = |error| format!("the caches of {} cannot be emptied: {error}", folder.path.display());
-        mounts::forget_names(&folder.path).map_err(|errno| failed(errno.into()))?;
-        let used = InUse::of(folder);
-        user.act(|| used.renew()).map_err(failed)?;
+        let refreshed = folder.check_server().and_then(|()| {
+            mounts::forget_names(&folder.path).map_err(|errno| errno.to_string())?;
+            let used = InUse::of(folder);
+            user.act(|| used.renew()).map_err(|error| error.to_string())
+        });
+        refreshed
+            .map_err(|why| format!("the caches of {} cannot be emptied: {why}", folder.path.display()))?;
     }
     Ok(())
 }

@@ -91,7 +91,7 @@ impl OnHost {
         if let Some(agreed) = self.agreed.get() {
             // The last host's twins may have become files that this one has open at home, whose close must end their locks.
             if agreed.offer.are_in_use {
-                hooks.tell(self.twins.lock().needed().into());
+                self.twins.lock().tell_needed(&*hooks);
             }
             twins::watch(&self.twins, hooks);
         }

@@ -223,8 +223,14 @@ impl Twins {
         !self.has_spare && self.holders.values().all(|holder| !holder.has_closed)
     }
 
+    /// Has home close all other twins before it answers any later question. Nobody waits, so it is asked for once more.
+    pub fn tell_needed(&mut self, hooks: &dyn SupervisorHooks) {
+        hooks.tell(self.needed().into());
+        self.has_spare = true;
+    }
+
     /// The question by which home closes all other twins.
-    pub fn needed(&self) -> Question {
+    fn needed(&self) -> Question {
         Question::Keep(self.files.values().flat_map(|watched| watched.twins.values().copied()).collect())
     }
 
