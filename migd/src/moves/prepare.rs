@@ -8,6 +8,7 @@ use crate::{Daemon, shepherds};
 use api::{ApiError, Blocker, ErrorKind, error};
 use checkpoint::inspect::tree;
 use migration::preflight::confinement;
+use migration::preflight::containers::holds_container;
 use migration::preflight::{self, Look};
 use std::sync::Arc;
 use std::time::Duration;
@@ -40,6 +41,16 @@ pub async fn prepare(daemon: &Arc<Daemon>, wish: &Wish, what: &str) -> Result<(T
         let found = look(daemon, wish.pid, &wish.to).await?;
         (bytes, is_plain) = (found.explanation.predicted_bytes, found.is_plain);
         if !found.explanation.blockers.is_empty() {
+            if daemon.lock().jobs.checkpointed_with(wish.pid).is_some() && holds_container(wish.pid) {
+                let why =
+                    "a job with checkpoints moves as a whole, and the runtime of its container cannot move";
+                return Err(error(
+                    ErrorKind::Refused,
+                    what,
+                    why,
+                    "start it without -A: a container gets no checkpoints",
+                ));
+            }
             return Err(not_migratable(what, found.explanation.blockers));
         }
         if matches!(wish.cause, Cause::Balancer | Cause::Placement) {

@@ -38,6 +38,9 @@ impl Top {
         let live_tid = linux::proc::live_tid(pid);
         let namespaces = Namespaces::of(live_tid);
         namespaces.join(live_tid)?;
+        if namespaces.has_own("mnt") && containers::runtime_serves_files(pid) {
+            linux::statx::spare_overlays();
+        }
         let (inner, numbers, users) =
             (inner_id(pid).unwrap_or(pid), PidNamespace::of(pid), UserMaps::of(pid)?);
         Ok(Top { pid, inner, namespaces, numbers, users, ..Top::default() })

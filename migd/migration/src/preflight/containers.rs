@@ -9,6 +9,7 @@ use linux::proc::{self, status::Stat, status::Status};
 use nix::fcntl::{OFlag, OpenHow, ResolveFlag, open, openat2};
 use nix::sys::stat::{Mode, fstat};
 use nix::sys::statfs::{PROC_SUPER_MAGIC, fstatfs};
+use std::collections::BTreeSet;
 use std::os::fd::OwnedFd;
 
 /// The process that leaves for this one: itself, or the one that it has restored into namespaces.
@@ -44,7 +45,7 @@ pub fn encloses(parent: i32, child: i32) -> bool {
 pub fn payloads(root: i32) -> Vec<i32> {
     let all = tree::descendants(root);
     let parents: Vec<_> = all.iter().map(|&pid| machine::process::parent(pid)).collect();
-    let mut staying = std::collections::BTreeSet::new();
+    let mut staying = BTreeSet::new();
     // Children come after their parents.
     for (&pid, parent) in all.iter().zip(&parents).skip(1).rev() {
         staying.extend(parent.filter(|&parent| staying.contains(&pid) || encloses(parent, pid)));
@@ -54,8 +55,14 @@ pub fn payloads(root: i32) -> Vec<i32> {
             && !staying.contains(&pid)
             && tree::lives(pid)
             && proc::text(pid, "comm").is_ok_and(|name| name.trim_end() != WITNESS_NAME)
+            && !serves_files(pid)
     };
     all.iter().zip(&parents).filter(is_payload).map(|(&pid, _)| pid).collect()
+}
+
+/// Whether a process, or the one that it has restored, has descendants in other namespaces.
+pub fn holds_container(pid: i32) -> bool {
+    !payloads(behind_restorers(pid)).is_empty()
 }
 
 /// Opens a place in the tree of a process, past no link.
@@ -86,20 +93,53 @@ fn may_only_trace(pid: i32) -> bool {
     bounding.is_some_and(|set| set & (SYS_PTRACE | SYS_ADMIN) == SYS_PTRACE)
 }
 
+/// Whether a process has a file system in user space that is not among this program's mounts. The kernel lets no task outside of
+/// the mount's user namespace use that (`fuse_allow_current_process`, fs/fuse/dir.c). An overlay above it is open to all.
+fn has_own_fuse(pid: i32) -> bool {
+    let devices = |pid: i32| {
+        let mounts = proc::text(pid, "mountinfo").unwrap_or_default();
+        let of_fuse =
+            mounts.lines().filter(|line| line.split_once(" - ").is_some_and(|(_, kind)| is_fuse(kind)));
+        BTreeSet::from_iter(of_fuse.filter_map(|line| line.split(' ').nth(2).map(String::from)))
+    };
+    !devices(pid).is_subset(&devices(std::process::id() as i32))
+}
+
+/// Whether the runtime of a container serves a file system in user space, such as its image.
+pub fn runtime_serves_files(pid: i32) -> bool {
+    let line = std::iter::successors(Some(pid), |&pid| machine::process::parent(pid));
+    let outermost = line.take_while(|&pid| !Namespaces::of(pid).are_ours()).last();
+    outermost
+        .and_then(machine::process::parent)
+        .is_some_and(|runtime| tree::descendants(runtime).into_iter().any(serves_files))
+}
+
+fn serves_files(pid: i32) -> bool {
+    let files = std::fs::read_dir(format!("/proc/{pid}/fd")).into_iter().flatten().flatten();
+    files.filter_map(|file| std::fs::read_link(file.path()).ok()).any(|name| name.ends_with("dev/fuse"))
+}
+
+fn is_fuse(kind: &str) -> bool {
+    ["fuse ", "fuse.", "fuseblk"].iter().any(|start| kind.starts_with(start))
+}
+
 /// The reasons why no sandbox can stand for the namespaces of a subtree's first process.
 pub fn blockers(pid: i32) -> Vec<Blocker> {
     let namespaces = Namespaces::of(pid);
     let (has_mounts, has_pids) = (namespaces.has_own("mnt"), namespaces.has_own("pid"));
+    // Nothing else can be seen of such a container.
+    let is_closed = has_mounts && has_own_fuse(pid);
     let found = [
         (has_pids && is_reaper(pid), "it keeps the PID namespace of the processes below it"),
         (
-            (has_mounts || has_pids) && !has_own_proc(pid),
+            (has_mounts || has_pids) && !is_closed && !has_own_proc(pid),
             "its container has no /proc of its own PID namespace, and a host would give it one",
         ),
         (
-            has_mounts && !has_devices(pid),
+            has_mounts && !is_closed && !has_devices(pid),
             "its container lacks /dev/null, /dev/zero or /dev/urandom, and a host would give it these",
         ),
+        (is_closed, "its container has a FUSE file system of its own, which home may not read for it"),
         (
             has_pids && !namespaces.has_own("user") && may_only_trace(pid),
             "its container has CAP_SYS_PTRACE, by which it could take over the process of root's that sets its PIDs",

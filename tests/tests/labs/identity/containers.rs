@@ -86,15 +86,23 @@ fn a_container_of_apptainer_moves() {
     let lab = still_lab!(3);
     let folder = systest::build::binaries().with_file_name("programs").join("apptainer/bin");
     let apptainer =
-        format!("env HOME=/srv/w PATH={}:/usr/bin:/bin apptainer exec --bind /usr:/usr:ro", folder.display());
+        format!("env HOME=/tmp PATH={}:/usr/bin:/bin apptainer exec --bind /usr:/usr:ro", folder.display());
     let options = "--containall --net --network none --hostname box --writable-tmpfs";
     lab.sh("node1", IMAGE).ok();
-    if lab.sh("node1", &format!("{USER} {apptainer} {options} /srv/image true")).status != 0 {
+    if lab.sh("node1", &format!("cd /; {USER} {apptainer} {options} /srv/image true")).status != 0 {
         return skip("an ordinary user cannot run Apptainer here: run tests/setup, with micromamba");
     }
     moves_unchanged(
         &lab,
         &format!("{USER} mosrun -J box {apptainer},/srv/w {options} --pwd /srv/w /srv/image"),
+    );
+    // A packed image is an overlay above a FUSE file system. Only root may have one on every machine.
+    let build = apptainer.replace("exec --bind /usr:/usr:ro", "build /srv/image.sif /srv/image");
+    lab.sh("node1", &build).ok();
+    let options = options.replace("--writable-tmpfs", "");
+    moves_unchanged(
+        &lab,
+        &format!("mosrun -J box {apptainer},/srv/w --userns {options} --pwd /srv/w /srv/image.sif"),
     );
 }
 
