@@ -16,12 +16,17 @@ pub fn exit_status(status: i32) -> u8 {
 
 /// Waits for the process' end, and passes signals on meanwhile.
 pub fn wait_for(pid: i32, signals: &Held) -> Result<u8, Failure> {
+    wait_status(pid, signals).map(exit_status)
+}
+
+/// Like [`wait_for`]. Returns the status as wait(2) tells it.
+pub fn wait_status(pid: i32, signals: &Held) -> Result<i32, Failure> {
     let lost = |errno: Errno| {
         Failure::new(FAILED, format!("cannot wait for process {pid}"), errno, "it runs on by itself")
     };
     loop {
         match wait::any_child(libc::__WALL).map_err(lost)? {
-            Some((ended, status)) if ended == pid => return Ok(exit_status(status)),
+            Some((ended, status)) if ended == pid => return Ok(status),
             Some(_) => continue,
             None => {}
         }

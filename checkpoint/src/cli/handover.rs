@@ -1,7 +1,7 @@
 //! What `migckpt` does with the processes when a job gets another home (docs/internals/homes.md). A [`Carrier`] has the
 //! connections, sends the memory ahead, and decides where the job goes on.
 
-use super::child::wait_for;
+use super::child::{exit_status, wait_status};
 use super::interrupt::{Held, Interrupt};
 use super::{FAILED, Failure, NOT_MIGRATABLE, away, dump, own_pids, programs, worker};
 use crate::dump::objects::{self, Object};
@@ -16,7 +16,7 @@ use linux::ptrace::peek_siginfo;
 use std::collections::BTreeMap;
 use std::ffi::OsStr;
 use std::fs::{self, File};
-use std::io::Write;
+use std::io::{Read, Write};
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
@@ -72,12 +72,21 @@ pub(super) fn hand_over(pid: i32, carrier: &Carrier) -> Result<ExitCode, Failure
 
 /// Carries out `migckpt restore --take-over`. The job's PIDs are not known yet, so it always gets a namespace for them.
 pub(super) fn take_over(carrier: &Carrier) -> Result<ExitCode, Failure> {
-    own_pids::run(|outside| {
+    let (mut told, mut tell) = std::io::pipe().map_err(|error| refusal(error.to_string()))?;
+    let status = own_pids::run(move |outside| {
         let signals = Held::hold()
             .map_err(|errno| Failure::new(FAILED, "cannot hold signals back", errno, "try again"))?;
         let pid = (carrier.receive)().map_err(refusal)?;
-        Ok(outside.end(wait_for(pid, &signals)?))
-    })
+        let status = wait_status(pid, &signals)?;
+        let _ = tell.write_all(&[if libc::WIFSIGNALED(status) { libc::WTERMSIG(status) as u8 } else { 0 }]);
+        Ok(outside.end(exit_status(status)))
+    });
+    // The parent is to see the job's own end.
+    let mut signal = [0];
+    if std::process::id() != 1 && told.read_exact(&mut signal).is_ok() && signal[0] != 0 {
+        linux::fork::die_of(signal[0].into());
+    }
+    status
 }
 
 /// Frozen processes without ties to this machine. Dropped, they run on.

@@ -7,7 +7,7 @@ use crate::cluster::protocol::{Adoptee, Adoption, Answer, Question};
 use crate::guests::admission::needs;
 use checkpoint::inspect::tree;
 use cluster_key::preamble::{Preamble, PreambleKind};
-use migration::transfer::handover::{CONNECTIONS, FROZEN, RUNS, SILENT, Terms};
+use migration::transfer::handover::{CONNECTIONS, FROZEN, REFUSED, RUNS, SILENT, Terms};
 use std::fs::{self, DirBuilder};
 use std::io;
 use std::net::{SocketAddr, TcpStream};
@@ -109,10 +109,13 @@ impl Sending {
             return Err(Failure::Unheard(there));
         }
         ties?;
-        Err(Failure::Refused(down.unwrap_or_else(|| match command.why(status) {
-            why if why.starts_with(SILENT) => there,
-            why => format!("node {node}: {why}"),
-        })))
+        let why = command.why(status);
+        Err(match (down, why.strip_prefix(REFUSED)) {
+            (Some(down), _) => Failure::Refused(down),
+            (_, Some(why)) => Failure::Refused(format!("node {node}: {why}")),
+            _ if why.starts_with(SILENT) => Failure::Refused(there),
+            _ => Failure::Tied(why),
+        })
     }
 
     /// Has the journal of a frozen job with checkpoints name the one at its new home.

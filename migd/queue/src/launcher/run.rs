@@ -19,6 +19,8 @@ use tokio::sync::mpsc::UnboundedReceiver;
 const LOOK_EVERY: Duration = Duration::from_millis(100);
 /// How long a guest may be elsewhere than on its node before the server is told.
 const ASTRAY_FOR: Duration = Duration::from_secs(10);
+/// How long a run stays at least. It may not have got to its program before, and a short one ends meanwhile.
+const LEAVES_AFTER: Duration = Duration::from_millis(500);
 
 pub struct Run {
     pub launcher: Rc<Launcher>,
@@ -129,6 +131,7 @@ impl Run {
                         None
                     }
                     Message::Leave(refusers, daemon) => {
+                        tokio::time::sleep_until((self.begun + LEAVES_AFTER).into()).await;
                         let home = match self.whole_tree() {
                             Ok(_) => self.launcher.ask_for_home(self.part.serial, &refusers, &mut messages, &mut early).await,
                             Err(why) => Err(why),

@@ -1,6 +1,7 @@
 """A family whose members write to their memory all the time, and check it, until the file `end` is there.
 
-Two workers have a large table in common with their parent. One leads a session, so it gets no task ahead. Short children come and go.
+Two workers have a large table in common with their parent. One leads a session, so it gets no task ahead.
+Short children come and go.
 """
 
 import mmap
@@ -27,7 +28,7 @@ def work(place: int) -> bool:
             turns += 1
         TOGETHER[place] = turns % 251
         if place == 0:
-            child = os.posix_spawn("/bin/sleep", ["sleep", "0.02"], {})
+            child = os.posix_spawn("/bin/sleep", ["sleep", "0.02"], os.environ)
             if os.waitpid(child, 0) != (child, 0):
                 return False
         time.sleep(0.01)

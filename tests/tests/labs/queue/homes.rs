@@ -94,6 +94,7 @@ fn a_job_keeps_its_limits_and_one_with_ties_is_named() {
         "{{ mosq cancel {free} {writer}; mosq wait {free}; }} >/dev/null 2>&1; cat signals-0; wc -l <starts-0"
     );
     assert_eq!(as_user(&lab, "node1", &end), "TERM\n1");
+    lab.until("node1", &format!("mosq list --json {writer} | grep '\"signal\":15'"));
 }
 
 /// Starts the job on node 1 of a queue that node 3 serves, and evacuates node 1 until node 2 has got the job's offer.

@@ -52,6 +52,9 @@ pub const RUNS: &str = "runs";
 /// The beginning of the old end's reason if the connections have ended. The new home's daemon knows better.
 pub const SILENT: &str = "the new home does not answer";
 
+/// The beginning of that reason if the new home has refused the job. With any other one, no node would get the job.
+pub const REFUSED: &str = "the new home refuses it: ";
+
 /// How long an end waits for the other one.
 const PATIENCE: Duration = Duration::from_secs(30);
 /// The number of the move on the link, which has no other.

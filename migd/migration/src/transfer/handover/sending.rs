@@ -1,6 +1,8 @@
 //! The old home's end: sends the memory in rounds, then the frozen job, and offers it.
 
-use super::{Briefing, EPOCH, FROZEN, KEPT, OFFER, Opening, PATIENCE, RUNS, SILENT, Sink, Terms, Word};
+use super::{
+    Briefing, EPOCH, FROZEN, KEPT, OFFER, Opening, PATIENCE, REFUSED, RUNS, SILENT, Sink, Terms, Word,
+};
 use super::{hear, limit, rename_offer, scratch, tell};
 use crate::transfer::commit::offer::{OldAction, OldEvent, OldHome};
 use crate::transfer::source::candidates::Candidate;
@@ -120,7 +122,7 @@ impl Sender {
     /// The new home's reason, if it has refused the job. Any error here is only a sign of that.
     fn explain(&mut self, error: anyhow::Error) -> anyhow::Error {
         match self.goes_on().is_err().then(|| hear(&mut self.control)) {
-            Some(Ok(Word::Refused(why))) => anyhow!(why),
+            Some(Ok(Word::Refused(why))) => anyhow!("{REFUSED}{why}"),
             Some(_) => anyhow!(SILENT),
             None => error,
         }
@@ -191,7 +193,7 @@ impl Sender {
         let _ = tell(&mut self.control, &Word::Offered);
         match hear(&mut self.control).context(SILENT)? {
             Word::Runs => Ok(()),
-            Word::Refused(why) => bail!(why),
+            Word::Refused(why) => bail!("{REFUSED}{why}"),
             _ => bail!("the new home's answer makes no sense"),
         }
     }
