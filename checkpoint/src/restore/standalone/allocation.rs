@@ -18,7 +18,37 @@ pub(super) fn fit(images: &mut [ProcessImage]) {
     let ours = std::fs::read("/proc/self/cgroup").unwrap_or_default();
     for image in images.iter_mut().filter(|image| image.traits.cgroups != ours) {
         fit_control_files(image, &ours);
+        keep_limits(image, &ours);
     }
+}
+
+fn controllers(line: &[u8]) -> Option<&[u8]> {
+    line.split(|&byte| byte == b':').nth(1)
+}
+
+/// Leaves a process in the groups of the command that restores it, where its old ones would free it from a limit.
+fn keep_limits(image: &mut ProcessImage, ours: &[u8]) {
+    let mounts = std::fs::read("/proc/self/mountinfo").unwrap_or_default();
+    let kept = |line: &[u8]| {
+        let old = group(line, &mounts)
+            .filter(|old| access(&old.join("cgroup.procs"), AccessFlags::W_OK).is_ok())?;
+        let now = ours.split(|&byte| byte == b'\n').find(|now| controllers(now) == controllers(line))?;
+        group(now, &mounts)?
+            .ancestors()
+            .take_while(|above| !old.starts_with(above))
+            .any(has_limit)
+            .then_some(now)
+    };
+    let lines = image.traits.cgroups.split(|&byte| byte == b'\n').map(|line| kept(line).unwrap_or(line));
+    image.traits.cgroups = lines.collect::<Vec<_>>().join(&b'\n');
+}
+
+/// Whether a control group limits CPU time or memory. No limit is `max`, -1, or a number close to 2^63.
+fn has_limit(group: &Path) -> bool {
+    let limit =
+        |name| std::fs::read_to_string(group.join(name)).ok()?.split_whitespace().next()?.parse::<u64>().ok();
+    let names = ["cpu.max", "cpu.cfs_quota_us", "memory.max", "memory.limit_in_bytes"];
+    names.into_iter().filter_map(limit).any(|limit| limit < 1 << 62)
 }
 
 fn cpus(mask: &[u8]) -> impl Iterator<Item = usize> {
@@ -50,9 +80,6 @@ fn fit_cpus(masks: Vec<&mut Vec<u8>>, given_mask: &[u8]) {
 /// the file of that name from its new group or the nearest one above, and an empty one if no limit of the kind exists.
 fn fit_control_files(image: &mut ProcessImage, ours: &[u8]) {
     let mounts = std::fs::read("/proc/self/mountinfo").unwrap_or_default();
-    fn controllers(line: &[u8]) -> Option<&[u8]> {
-        line.split(|&byte| byte == b':').nth(1)
-    }
     for line in image.traits.cgroups.split(|&byte| byte == b'\n') {
         let now = ours.split(|&byte| byte == b'\n').find(|now| controllers(now) == controllers(line));
         let Some(old) = group(line, &mounts) else { continue };

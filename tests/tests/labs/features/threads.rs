@@ -14,7 +14,9 @@ pub const FEATURES: &[Feature] = &[
     ),
     (
         "control groups, login UID, nice value of the session (autogroup)",
-        Instead("entered where they are allowed and exist; else those of the command that restores"),
+        Instead(
+            "entered where they are allowed, exist and free it from no limit; else those of the command that restores",
+        ),
         Instead("those of the node that it runs on"),
         "",
     ),

@@ -177,6 +177,18 @@ fn a_job_that_an_ordinary_user_has_restored_moves() {
     assert_eq!(lab.read("w/log"), "1 1 same\n2 2 same\n3 3 same\n4 4 same\n");
 }
 
+/// The nodes of this lab have limited control groups, which root could enter from any node.
+#[test]
+fn a_job_of_roots_moves_from_its_new_home() {
+    require_labs!();
+    let lab = Lab::up_with(2, &["--shared", "/data"]);
+    ["node1", "node2"].iter().for_each(|node| _ = lab.sh(node, "mosctl policy set balance=off").ok());
+    lab.start_job("box", "cd /data; mosrun --detach -J box sleep 1000").end().ok();
+    lab.until("node1", "mosctl rehome job:box node2");
+    lab.until("node2", "mosps | grep -q 'sleep 1000'");
+    lab.sh("node2", "migrate job:box node1 && migrate job:box node2 && mosctl kill job:box").ok();
+}
+
 #[test]
 fn a_restored_job_with_checkpoints_outlives_its_host() {
     let lab = still_lab!(3);
