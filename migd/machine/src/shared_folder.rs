@@ -75,12 +75,6 @@ impl Folder {
         in_time(move || user.act(|| Folder::look(name)))?.map_err(|error| error.to_string())?
     }
 
-    /// Fails if the folder's server is silent. Some calls would wait for it beyond any signal.
-    pub fn check_server(&self) -> Result<(), String> {
-        let path = self.path.clone();
-        in_time(move || _ = nix::sys::statvfs::statvfs(&path))
-    }
-
     fn look(name: PathBuf) -> Result<Folder, String> {
         let unusable = |error: std::io::Error| match error.raw_os_error() {
             Some(libc::ESTALE) => "its mount is stale".to_string(),
@@ -155,7 +149,7 @@ impl Folder {
 }
 
 /// Has a thread ask a server. The thread is left behind if the server is silent.
-fn in_time<T: Send + 'static>(ask: impl FnOnce() -> T + Send + 'static) -> Result<T, String> {
+pub fn in_time<T: Send + 'static>(ask: impl FnOnce() -> T + Send + 'static) -> Result<T, String> {
     let (tell, told) = mpsc::channel();
     linux::threads::spawn("folder", move || _ = tell.send(ask())).map_err(|error| error.to_string())?;
     told.recv_timeout(ANSWER_LIMIT).map_err(|_| "its server does not answer".into())

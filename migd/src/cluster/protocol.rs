@@ -84,6 +84,9 @@ pub enum Question {
     Undrain,
     /// Asks the node to become the home of a job. Answered when it waits for the connections.
     Adopt(Box<Adoption>),
+    /// Tells the node that such a job is frozen, and that the servers of the shared folders have all its writes. Answered when the
+    /// node's caches are no older.
+    CatchUp(Owner),
     /// Asks whether that job runs there. Answered when that is decided.
     Adopted {
         token: [u8; 15],

@@ -5,7 +5,7 @@ use crate::Daemon;
 use crate::balancer::eviction;
 use crate::cluster::protocol::{Answer, Question};
 use crate::guests::admission::{self, needs};
-use crate::rehoming::arriving;
+use crate::rehoming::{arriving, caches};
 use api::ApiError;
 use std::sync::Arc;
 use std::time::Duration;
@@ -25,6 +25,7 @@ pub async fn answer(daemon: &Arc<Daemon>, from: &str, question: Question) -> Ans
             drained(eviction::drain(daemon, deadline_ms.map(Duration::from_millis)).await)
         }
         Question::Adopt(adoption) => arriving::answer(daemon, from, *adoption).await,
+        Question::CatchUp(owner) => caches::catch_up(daemon, owner).await,
         Question::Adopted { token, cpu_ms } => arriving::outcome(daemon, token, cpu_ms).await,
         Question::Undrain => drained(eviction::undrain(daemon).await),
     }

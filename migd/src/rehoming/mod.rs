@@ -12,6 +12,7 @@
 //!     S->>R: rounds of memory
 //!     S-->>O: frozen
 //!     S->>R: last round, scratch, image
+//!     O->>N: CatchUp, on NFS
 //!     O->>S: it has no ties
 //!     S->>R: offered
 //!     R-->>S: runs (it has taken the offer)
@@ -19,6 +20,7 @@
 //! ```
 
 pub mod arriving;
+pub mod caches;
 mod detached;
 mod migckpt;
 mod queued;

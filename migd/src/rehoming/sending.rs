@@ -1,5 +1,6 @@
 //! The old home's part for a job of any kind: has one node take it over.
 
+use super::caches;
 use super::migckpt::{self, Migckpt};
 use crate::Daemon;
 use crate::checkpoints::watcher;
@@ -87,7 +88,7 @@ impl Sending {
         let (mut ties, mut stood_us, mut may_be_offered) = (Ok(()), None, false);
         let attend = async {
             command.expect(FROZEN).await?;
-            ties = self.check_ties().await.and(self.lead_journal_on().await);
+            ties = self.clear_for(node).await;
             may_be_offered = ties.is_ok();
             command.answer(may_be_offered).await;
             command.expect(RUNS).await
@@ -116,6 +117,14 @@ impl Sending {
             _ if why.starts_with(SILENT) => Failure::Refused(there),
             _ => Failure::Tied(why),
         })
+    }
+
+    /// Does what has to be done between the freeze of the job and its offer to a node.
+    async fn clear_for(&self, node: &str) -> Result<(), Failure> {
+        self.check_ties().await?;
+        caches::write_out(&self.daemon).await?;
+        self.ask(node, Question::CatchUp(self.owner.clone()), ASK_LIMIT).await.map_err(Failure::Refused)?;
+        Ok(self.lead_journal_on().await?)
     }
 
     /// Has the journal of a frozen job with checkpoints name the one at its new home.

@@ -104,6 +104,22 @@ def names() -> None:
         look()
 
 
+def unmapped() -> None:
+    """Writes through mappings whose descriptors it has closed before."""
+    libc = ctypes.CDLL(None)
+    libc.mmap.restype = ctypes.c_void_p
+    with open("pages", "wb") as file:
+        file.write(bytes(5))
+    for turn in range(5):
+        fd = os.open("pages", os.O_RDWR)
+        at = libc.mmap(None, 5, mmap.PROT_READ | mmap.PROT_WRITE, mmap.MAP_SHARED, fd, ctypes.c_long(0))
+        os.close(fd)
+        ctypes.memset(at + turn, turn + 1, 1)
+        libc.munmap(ctypes.c_void_p(at), 5)
+        step()
+        print(open("pages", "rb").read())
+
+
 def programs() -> None:
     """Runs programs that it has just written, and one that loses its name while it runs."""
     shutil.copy("/bin/cat", "cat")
@@ -208,4 +224,4 @@ def ends() -> None:
         shutil.rmtree("folder")
 
 
-{scene.__name__: scene for scene in (files, names, programs, fifo, server, mutex, ends)}[sys.argv[1]]()
+{scene.__name__: scene for scene in (files, names, unmapped, programs, fifo, server, mutex, ends)}[sys.argv[1]]()

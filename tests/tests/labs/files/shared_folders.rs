@@ -84,7 +84,7 @@ fn tour(lab: &Lab, scene: &str, nodes: &[&str]) {
 #[test]
 fn open_files_names_programs_and_mutexes_go_along() {
     let Some(lab) = lab() else { return };
-    for scene in ["files", "names", "programs", "mutex"] {
+    for scene in ["files", "names", "unmapped", "programs", "mutex"] {
         tour(&lab, scene, &TOUR);
     }
     tour(&lab, "fifo", &["node2", "node1"]);

@@ -1,14 +1,16 @@
 //! Brings the caches of two NFS clients into step when a job goes from one to the other (nfs(5), "Data and metadata coherence").
 //!
-//! The source writes back what the job has open. The target then forgets all names that nobody uses, and asks the server about the rest.
+//! The source writes everything back. The target then forgets all names that nobody uses, and asks the server about the rest.
 
 use checkpoint::image::{Backing, FileKind, ProcessImage};
 use checkpoint::inspect::mapped_files::named_and_written;
+use linux::proc::mountinfo;
 use linux::rights::Rights;
 use linux::{fd, mounts, proc, statx};
-use machine::shared_folder::Folder;
+use machine::shared_folder::{Folder, Sharing, in_time};
 use nix::fcntl::{AT_FDCWD, OFlag, open};
 use nix::sys::stat::Mode;
+use nix::sys::statvfs::statvfs;
 use std::collections::BTreeSet;
 use std::ffi::{CString, OsString};
 use std::fs::File;
@@ -26,24 +28,31 @@ pub fn is_removed(folder: &Folder, path: &[u8]) -> bool {
         && name.is_some_and(|number| number.len() == 24 && number.iter().all(u8::is_ascii_hexdigit))
 }
 
-/// Sends the server what a frozen process has written. `pid`: its number on this node.
-///
-/// The close of a second descriptor does that, and tells of a failure without keeping it from the process (`nfs_file_flush`).
-pub fn write_back(folders: &Folders, user: &Rights, pid: i32, image: &ProcessImage) -> Result<(), String> {
-    let is_loose = |path: &[u8]| folders.of(path).is_some_and(Folder::has_loose_caches);
-    let flush = |path: &[u8], copy: io::Result<OwnedFd>| {
-        let closed = copy.and_then(|copy| Ok(nix::unistd::close(copy)?));
-        closed.map_err(|error| format!("{} cannot be written back: {error}", String::from_utf8_lossy(path)))
-    };
+/// Closes a second descriptor of a file. That sends NFS what was written, and tells of a failure without keeping it from the process
+/// (`nfs_file_flush`).
+fn flush(path: &[u8], copy: io::Result<OwnedFd>) -> Result<(), String> {
+    let closed = copy.and_then(|copy| Ok(nix::unistd::close(copy)?));
+    closed.map_err(|error| format!("{} cannot be written back: {error}", String::from_utf8_lossy(path)))
+}
+
+/// Sends the servers what a frozen process has written to those of its open files whose paths are chosen. `pid`: its number on this node.
+pub fn flush_open(pid: i32, image: &ProcessImage, is_chosen: impl Fn(&[u8]) -> bool) -> Result<(), String> {
     for (fd, file) in image.files.first_fds().into_iter().zip(&image.files.files) {
         let is_written = file.flags as i32 & libc::O_ACCMODE != libc::O_RDONLY;
         if let (Some(fd), FileKind::Regular { .. }) = (fd, &file.kind)
             && is_written
-            && is_loose(&file.link)
+            && is_chosen(&file.link)
         {
             flush(&file.link, fd::copy_of(pid, fd).map_err(Into::into))?;
         }
     }
+    Ok(())
+}
+
+/// Sends the servers what a frozen process has written to the files that it has open or mapped in these folders.
+pub fn write_back(folders: &Folders, user: &Rights, pid: i32, image: &ProcessImage) -> Result<(), String> {
+    let is_loose = |path: &[u8]| folders.of(path).is_some_and(Folder::has_loose_caches);
+    flush_open(pid, image, is_loose)?;
     for vma in &image.mm.vmas {
         if let Some(file) = named_and_written(vma).filter(|file| is_loose(&file.path)) {
             let link = format!("/proc/{pid}/map_files/{:x}-{:x}", vma.start, vma.end);
@@ -58,18 +67,44 @@ pub fn write_back(folders: &Folders, user: &Rights, pid: i32, image: &ProcessIma
     Ok(())
 }
 
-/// Has this node's kernel learn what other clients have changed in the folders.
-pub fn refresh(folders: &Folders, user: &Rights) -> Result<(), String> {
-    for folder in folders.loose() {
-        let refreshed = folder.check_server().and_then(|()| {
-            mounts::forget_names(&folder.path).map_err(|errno| errno.to_string())?;
-            let used = InUse::of(folder);
-            user.act(|| used.renew()).map_err(|error| error.to_string())
-        });
-        refreshed
-            .map_err(|why| format!("the caches of {} cannot be emptied: {why}", folder.path.display()))?;
+/// The mount points of NFS whose caches a job's way between two nodes touches.
+pub struct Loose(Vec<PathBuf>);
+
+impl Loose {
+    pub fn of(folders: &Folders) -> Loose {
+        Loose(folders.loose().map(|folder| folder.path.clone()).collect())
     }
-    Ok(())
+
+    /// The mounts in, at and above the folders of the setting `shared`, whether guests can use them directly or not.
+    pub fn around(shared: Vec<PathBuf>) -> Result<Loose, String> {
+        let mut mounts = mountinfo::own().map_err(|error| error.to_string())?;
+        mounts.retain(|mount| Sharing::of(mount) == Some(Sharing::Nfs) && !mount.has("ro"));
+        let paths = in_time(move || Vec::from_iter(shared.iter().flat_map(|name| name.canonicalize())))
+            .map_err(|why| format!("a shared folder cannot be found: {why}"))?;
+        let is_near =
+            |point: &PathBuf| paths.iter().any(|path| path.starts_with(point) || point.starts_with(path));
+        Ok(Loose(mounts.into_iter().map(|mount| mount.point).filter(is_near).collect()))
+    }
+
+    /// Sends the servers all that waits on this node, and forgets the names that nobody uses (`nfs_reconfigure`).
+    ///
+    /// No close sends the pages of a mapping that has outlived its descriptor.
+    pub fn empty(&self) -> Result<(), String> {
+        self.0.iter().try_for_each(|point| {
+            let asked = point.clone();
+            // The next call would wait for a silent server beyond any signal.
+            in_time(move || _ = statvfs(&asked))
+                .and_then(|()| mounts::forget_names(point).map_err(|errno| errno.to_string()))
+                .map_err(|why| format!("the caches of {} cannot be emptied: {why}", point.display()))
+        })
+    }
+
+    /// Has this node's kernel learn what other clients have changed.
+    pub fn refresh(&self, user: &Rights) -> Result<(), String> {
+        self.empty()?;
+        let renew = |used: InUse| user.act(|| used.renew()).map_err(|error| error.to_string());
+        self.0.iter().map(|point| InUse::below(point)).try_for_each(renew)
+    }
 }
 
 /// The paths in a folder that the kernel cannot forget, as processes of this node use them.
@@ -81,9 +116,10 @@ struct InUse {
 }
 
 impl InUse {
-    fn of(folder: &Folder) -> InUse {
-        let mut used = InUse { paths: [folder.path.clone()].into(), mapped: BTreeSet::new() };
-        let path_of = |link: Vec<u8>| folder.has(&link).then(|| PathBuf::from(OsString::from_vec(link)));
+    fn below(point: &Path) -> InUse {
+        let mut used = InUse { paths: [point.into()].into(), mapped: BTreeSet::new() };
+        let path_of =
+            |link| Some(PathBuf::from(OsString::from_vec(link))).filter(|path| path.starts_with(point));
         let mut found = BTreeSet::new();
         for pid in proc::pids() {
             let links = proc::fds(pid).into_iter().map(|fd| format!("fd/{fd}")).chain(["cwd".into()]);
@@ -96,7 +132,7 @@ impl InUse {
                 used.mapped.extend(vma.shared.then_some(path));
             }
         }
-        let ways = found.iter().flat_map(|path| path.ancestors().take_while(|up| *up != folder.path));
+        let ways = found.iter().flat_map(|path| path.ancestors().take_while(|up| *up != point));
         used.paths.extend(ways.map(Path::to_owned));
         used
     }

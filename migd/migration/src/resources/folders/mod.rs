@@ -3,7 +3,7 @@
 //! Home hears nothing of the calls in such a folder, except for locks. It opens a file of the folder only to lock it, or because a
 //! guest that has it open is on its way elsewhere. That open file is the *twin* of the guest's.
 
-mod caches;
+pub mod caches;
 pub mod home;
 pub mod host;
 mod messages;

@@ -4,6 +4,7 @@ use super::{
     Briefing, EPOCH, FROZEN, KEPT, OFFER, Opening, PATIENCE, REFUSED, RUNS, SILENT, Sink, Terms, Word,
 };
 use super::{hear, limit, rename_offer, scratch, tell};
+use crate::resources::folders::caches;
 use crate::transfer::commit::offer::{OldAction, OldEvent, OldHome};
 use crate::transfer::source::candidates::Candidate;
 use crate::transfer::source::precopy::PreCopy;
@@ -136,6 +137,9 @@ impl Sender {
         memory: &mut PreCopy,
         mut out: ImageWriter,
     ) -> anyhow::Result<()> {
+        for (pid, image) in job.tree.pids().into_iter().zip(&job.images) {
+            caches::flush_open(pid, image, |_| true).map_err(anyhow::Error::msg)?;
+        }
         writeln!(self.daemon, "{FROZEN}")?;
         let made = Vec::from_iter(candidates.iter().map(|one| (one.ids.pid, one.ids.ppid)));
         let (fitting, pids) = (fitting(&made, &job.images), job.tree.pids());

@@ -3,7 +3,7 @@
 mod obstacles;
 mod twins;
 
-use super::caches;
+use super::caches::{self, Loose};
 use super::messages::{Part, Question, Taken};
 use crate::error::MoveError;
 use crate::job::host_link::HostLink;
@@ -78,7 +78,7 @@ impl AtHome {
 
     /// Empties this node's caches of what the guests may have changed.
     pub fn catch_up(&self, job: &Job) -> Result<(), String> {
-        job.users.first().map_or(Ok(()), |user| caches::refresh(&job.folders, &user))
+        job.users.first().map_or(Ok(()), |user| Loose::of(&job.folders).refresh(&user))
     }
 
     /// Keeps the twins open that a move has put into the images.
@@ -142,7 +142,11 @@ impl HomeSide for AtHome {
         let write_back = |image: &ProcessImage| {
             caches::write_back(&job.folders, &Rights::of(&image.creds), image.pid, image)
         };
-        images.iter().try_for_each(write_back).map_err(MoveError::Failed)
+        images
+            .iter()
+            .try_for_each(write_back)
+            .and_then(|()| Loose::of(&job.folders).empty())
+            .map_err(MoveError::Failed)
     }
 
     fn seal(&mut self, job: &Job, _: &HostLink, images: &[ProcessImage]) -> Result<(), MoveError> {

@@ -1,6 +1,6 @@
 //! Has home open twins of all that frozen guests have in shared folders, and names these in the images.
 
-use super::super::caches::{self, is_removed};
+use super::super::caches::{self, Loose, is_removed};
 use super::super::messages::{Part, Question, Taken};
 use super::locks::original;
 use super::twins::{Twins, tag_of};
@@ -63,6 +63,7 @@ impl OnHost {
         for (&pid, image) in pids.iter().zip(&*images) {
             caches::write_back(folders, user, pid, image).map_err(MoveError::Failed)?;
         }
+        Loose::of(folders).empty().map_err(MoveError::Failed)?;
         let mut twins = self.twins.lock();
         twins.has_news();
         let (parts, slots, shared, mapped, fifos) = Default::default();

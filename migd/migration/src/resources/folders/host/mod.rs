@@ -9,7 +9,7 @@ mod written;
 pub use robust::spare_mutexes;
 pub use written::ClosedFiles;
 
-use super::caches;
+use super::caches::Loose;
 use crate::resources::files::host::flush;
 use crate::resources::interface::HostSide;
 use crate::resources::locks::is_about_locks;
@@ -65,7 +65,7 @@ impl OnHost {
                     "the job has locks, and this kernel does not tell when their files are closed".into()
                 );
             }
-            caches::refresh(&Folders(vec![homes.clone()]), &user)?;
+            Loose::of(&Folders(vec![homes.clone()])).refresh(&user)?;
             mounts::without_privileges(&homes.path).map_err(|errno| format!("it cannot be mounted: {errno}"))
         };
         for folder in &offer.folders.0 {
@@ -135,7 +135,7 @@ impl HostSide for OnHost {
         let lacking = lacking.map(|(name, why)| {
             format!("a file of {} is mapped shared, and on {node} {why}: move it home first", name.display())
         });
-        let reasons = lacking.chain(caches::refresh(&verdict.used, user).err());
+        let reasons = lacking.chain(Loose::of(&verdict.used).refresh(user).err());
         reasons.map(|what| Blocker { kind: "mapping".into(), what }).collect()
     }
 
