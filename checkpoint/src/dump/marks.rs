@@ -55,7 +55,7 @@ fn has_unread_input(pid: i32, files: &FilesImage) -> bool {
         && fd::copy_of(pid, 0).and_then(|pipe| linux::pipe::filled(pipe.as_fd())).is_ok_and(|bytes| bytes > 0)
 }
 
-/// The entries of a process' `$TMPDIR` that may be its own.
+/// The entries of a process' `$TMPDIR` that may be its own, and that folder if it was made for the process.
 fn temporaries(pid: i32, user: u32) -> Option<Vec<Temporary>> {
     const MOST_ENTRIES: usize = 1024;
     const TICKS_IN_A_SECOND: f64 = 100.0;
@@ -66,17 +66,19 @@ fn temporaries(pid: i32, user: u32) -> Option<Vec<Temporary>> {
     let uptime = Duration::from(nix::time::clock_gettime(nix::time::ClockId::CLOCK_BOOTTIME).ok()?);
     // Files get their times from a coarse clock.
     let since = SystemTime::now() - uptime.saturating_sub(started) - Duration::from_millis(20);
-    let temporary = |entry: fs::DirEntry| {
-        let found = entry
-            .metadata()
+    let temporary = |path: std::path::PathBuf| {
+        let found = path
+            .symlink_metadata()
             .ok()
             .filter(|found| found.uid() == user && (found.is_dir() || found.is_file()))?;
         (found.created().or_else(|_| found.modified()).ok()? >= since).then_some(())?;
-        let is_empty = found.is_dir() && fs::read_dir(entry.path()).is_ok_and(|mut all| all.next().is_none());
+        // The entries of `$TMPDIR` itself are judged one by one.
+        let is_empty = path == folder || fs::read_dir(&path).is_ok_and(|mut all| all.next().is_none());
         let empty_folder = is_empty.then(|| (found.mode() & 0o7777, found.uid(), found.gid()));
-        Some(Temporary { path: entry.path().into_os_string().into_vec(), empty_folder })
+        Some(Temporary { path: path.into_os_string().into_vec(), empty_folder })
     };
-    Some(fs::read_dir(folder).ok()?.flatten().take(MOST_ENTRIES).filter_map(temporary).collect())
+    let entries = fs::read_dir(&folder).ok()?.flatten().take(MOST_ENTRIES).map(|entry| entry.path());
+    Some(named.map(|_| folder.clone()).into_iter().chain(entries).filter_map(temporary).collect())
 }
 
 /// Whether a file that was opened with these flags can be changed in place and read again.

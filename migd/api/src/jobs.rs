@@ -5,6 +5,11 @@ use serde::{Deserialize, Serialize};
 /// The numbers of detached jobs. They are drawn at random, so that homes need not agree on them. Each home counts its other jobs.
 pub const DETACHED: std::ops::Range<u64> = 100_000_000..1_000_000_000;
 
+/// The folder that a detached job may have as its `$TMPDIR`. It goes along to each home.
+pub fn scratch(number: u64) -> std::path::PathBuf {
+    format!("/tmp/mosrun-{number}").into()
+}
+
 /// Whether the text behind `job:` means the same on all nodes: a name, or the number of a detached job.
 pub fn is_known_everywhere(job: &str) -> bool {
     crate::is_job_name(job) || job.parse().is_ok_and(|number| DETACHED.contains(&number))

@@ -44,14 +44,11 @@ pub async fn leave_for_good(daemon: &Daemon, pid: i32, series: PathBuf, secret: 
 /// Has noted what the job that begins with a process leaves on this node, if the job may get another home.
 pub async fn follow_detached(daemon: &Daemon, pid: i32) {
     let Config { shared, run_dir, state_dir, .. } = &daemon.config;
-    let owner = daemon
-        .lock()
-        .jobs
-        .job_of(pid)
-        .filter(|job| job.spec.number.is_some())
-        .and_then(|job| job.owner.clone());
-    if let Some(owner) = owner.filter(|_| !shared.is_empty()) {
-        let scope = Scope { owner, ignored: shared.iter().chain([run_dir, state_dir]).cloned().collect() };
+    let job = daemon.lock().jobs.job_of(pid).and_then(|job| job.spec.number.zip(job.owner.clone()));
+    if let Some((number, owner)) = job.filter(|_| !shared.is_empty()) {
+        let own = api::jobs::scratch(number);
+        let scope =
+            Scope { owner, ignored: shared.iter().chain([run_dir, state_dir, &own]).cloned().collect() };
         tell(daemon, pid, move |watcher| watcher.follow_detached(pid, scope)).await;
     }
 }

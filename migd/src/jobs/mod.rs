@@ -15,6 +15,7 @@ pub mod process;
 pub mod registry;
 mod retreats;
 mod scan;
+pub mod scratch;
 mod tree;
 
 pub use process::{HomeCalls, Kept, Process, Took};

@@ -7,7 +7,7 @@ use crate::cluster::names::means;
 use crate::cluster::protocol::{Adoptee, Adoption, Answer, Declared};
 use crate::guests::admission::{self, needs};
 use crate::guests::quota;
-use crate::jobs::registry;
+use crate::jobs::{registry, scratch};
 use crate::node::processes;
 use crate::start::binding;
 use api::JobSpec;
@@ -152,7 +152,12 @@ async fn adopt(
         }
         take_over(socket).await
     };
+    // Two nodes may have one `/tmp`.
+    let was_there = api::jobs::scratch(account.id).exists();
     let outcome = outcome.await;
+    if outcome.is_err() && !was_there {
+        scratch::remove(account.id, account.uid).await;
+    }
     let mut state = daemon.lock();
     state.jobs.program_runs(pid);
     match outcome {

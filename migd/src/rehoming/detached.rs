@@ -2,7 +2,7 @@
 
 use super::sending::{Failure, Sending};
 use crate::cluster::protocol::Adoptee;
-use crate::jobs::{Job, registry};
+use crate::jobs::{Job, registry, scratch};
 use crate::moves::{self, Cause, Wish, home_shepherds};
 use crate::{Daemon, State};
 use api::jobs::NewHome;
@@ -84,6 +84,9 @@ impl Leaving {
     async fn run(self, nodes: Vec<String>) -> Result<(String, Option<f64>), Failure> {
         let id = self.daemon.lock().moves.new_id();
         let outcome = self.carry_out(id, nodes).await;
+        if outcome.is_ok() {
+            scratch::remove(self.job.number, self.owner.uid).await;
+        }
         let mut state = self.daemon.lock();
         state.jobs.all_mut().for_each(|one| _ = one.place.release(id));
         state.accounts.set_passing(self.job.number, false);

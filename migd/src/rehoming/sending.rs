@@ -67,7 +67,10 @@ impl Sending {
     /// Gives the job to a node. Returns for how long it has stood still, ms, if that is known.
     pub async fn hand_over(&self, node: &str) -> Result<Option<f64>, Failure> {
         let key = cluster_key::generate().map_err(|error| error.to_string())?;
-        let scratch = if let Adoptee::Queued(run) = &self.adoptee { run.scratch_paths() } else { Vec::new() };
+        let scratch = match &self.adoptee {
+            Adoptee::Queued(run) => run.scratch_paths(),
+            Adoptee::Detached { account, .. } => vec![api::jobs::scratch(account.id)],
+        };
         let (folder, shared) = (self.make_folder().await?, self.daemon.config.shared.clone());
         let outcome = self.carry_out(node, Terms { key, folder: folder.clone(), shared, scratch }).await;
         // Neither end needs the offer any more, unless the new home has been silent.

@@ -158,6 +158,11 @@ impl Checkpoints {
         run(uploader.args(lease.map(|time| format!("--lease-ms={}", time.as_millis())))).map(drop)
     }
 
+    /// Whether the job gets regular checkpoints, or goes on from one.
+    pub fn are_used(&self) -> bool {
+        self.checkpoint_every.is_some() || self.is_restore()
+    }
+
     pub fn is_restore(&self) -> bool {
         self.restore.is_some()
     }

@@ -7,8 +7,9 @@ use api::{ApiError, ErrorKind};
 use command_line::output;
 use linux::fork::{Side, fork};
 use nix::unistd::{dup2_stderr, dup2_stdin, dup2_stdout, setsid};
-use std::fs::File;
+use std::fs::{DirBuilder, File};
 use std::io::{self, BufReader, PipeReader, PipeWriter, Write};
+use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
@@ -108,6 +109,22 @@ impl Detached {
     fn tell(&self, report: &Report) {
         // The job goes on without its parent.
         let _ = (&self.parent).write_all(&serde_json::to_vec(report).unwrap_or_default());
+    }
+
+    /// Makes the job's own `$TMPDIR`, unless the user has chosen one. That of another job would end with it.
+    pub fn make_scratch(&self) -> Result<Option<PathBuf>, ApiError> {
+        let is_of_job =
+            |folder: &str| ["/tmp/mosrun-", "/tmp/mosq-"].iter().any(|own| folder.starts_with(own));
+        if std::env::var_os("TMPDIR")
+            .is_some_and(|set| !set.is_empty() && !set.to_str().is_some_and(is_of_job))
+        {
+            return Ok(None);
+        }
+        let folder = api::jobs::scratch(self.number);
+        match DirBuilder::new().mode(0o700).create(&folder) {
+            Ok(()) => Ok(Some(folder)),
+            Err(error) => Err(failed(format!("{} cannot be made: {error}", folder.display()), "set TMPDIR")),
+        }
     }
 
     /// Empties the outputs, and tells the parent that the command comes next.

@@ -112,7 +112,7 @@ fn job_name(text: &str) -> Result<String, String> {
 pub fn main() -> ExitCode {
     let mut args: Args = command_line::arguments::parse();
     match args.checkpoints.inspection().and_then(|shown| Ok((shown, args.checkpoints.restoration()?))) {
-        Ok((Some(command), _)) => return fail(None, exec(&command, &[])),
+        Ok((Some(command), _)) => return fail(None, exec(&command, &[], None)),
         Ok((None, command)) => args.command.extend(command),
         Err(error) => return fail(None, (FAILED, error)),
     }
@@ -139,11 +139,17 @@ pub fn main() -> ExitCode {
         }
         Err(error) => return fail(detached, (FAILED, error)),
     };
+    // Checkpoints do not hold a job's scratch, and another node would lack it.
+    let scratch = match detached.as_ref().filter(|_| !args.checkpoints.are_used()).map(Detached::make_scratch)
+    {
+        Some(Err(error)) => return fail(detached, (FAILED, error)),
+        made => made.and_then(Result::ok).flatten(),
+    };
     match &detached {
         Some(job) => job.begin_command(),
         None => linux::stdio::close_again_at_exec(),
     }
-    fail(detached, exec(&args.command, args.checkpoints.secrets()))
+    fail(detached, exec(&args.command, args.checkpoints.secrets(), scratch))
 }
 
 /// Tells the user why the command does not run. Returns the exit code.
@@ -224,8 +230,9 @@ fn await_move(client: Client) -> Result<(), ApiError> {
     }
 }
 
-/// Runs the command in place of this program, without these variables. Returns an exit code and the reason if that fails.
-fn exec(command: &[OsString], secrets: &[&str]) -> (u8, ApiError) {
+/// Runs the command in place of this program, without these variables, and perhaps with another `$TMPDIR`. Returns an exit code and
+/// the reason if that fails.
+fn exec(command: &[OsString], secrets: &[&str], scratch: Option<std::path::PathBuf>) -> (u8, ApiError) {
     let words: Result<Vec<CString>, _> = command.iter().map(|word| CString::new(word.as_bytes())).collect();
     let (Some(name), Ok(words)) = (command.first(), words) else {
         return (
@@ -237,10 +244,12 @@ fn exec(command: &[OsString], secrets: &[&str]) -> (u8, ApiError) {
     let Err(errno) = if name.is_empty() {
         // execvp(3) would take an empty name for the current directory.
         Err(Errno::ENOENT)
-    } else if secrets.is_empty() {
+    } else if secrets.is_empty() && scratch.is_none() {
         nix::unistd::execvp(&words[0], &words)
     } else {
-        let kept = std::env::vars_os().filter(|(name, _)| !secrets.iter().any(|secret| name == secret));
+        let own = scratch.map(|folder| (OsString::from("TMPDIR"), folder.into_os_string()));
+        let dropped = Vec::from_iter(secrets.iter().copied().chain(own.as_ref().map(|_| "TMPDIR")));
+        let kept = std::env::vars_os().filter(|(name, _)| !dropped.iter().any(|one| name == one)).chain(own);
         let kept =
             kept.flat_map(|(name, value)| CString::new([name.as_bytes(), b"=", value.as_bytes()].concat()));
         nix::unistd::execvpe(&words[0], &words, &kept.collect::<Vec<_>>())

@@ -237,6 +237,7 @@ impl Accounts {
                 (None, Some(_)) if account.is_passing => {}
                 (None, Some(_)) => {
                     let row = account.row(true);
+                    super::scratch::close(&row);
                     finished.add(&row);
                     events.job_ended(row);
                     return false;

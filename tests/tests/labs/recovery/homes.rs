@@ -334,3 +334,34 @@ fn a_family_that_changes_its_memory_and_its_members_goes_to_and_fro() {
     }
     assert_eq!(as_user(&lab, "node1", "touch end; mosctl wait job:family; cat log").ok(), "ready\nright\n");
 }
+
+#[test]
+fn the_scratch_of_a_detached_job_goes_along_and_ends_with_it() {
+    let Some(lab) = lab(2) else { return };
+    let job = r#"cd $TMPDIR; echo closed >one; exec 3>two; echo open >&3; echo ready
+        until [ -e /data/end ]; do sleep 0.02; done; echo more >&3; cat one two"#;
+    as_user(&lab, "node1", &format!("mosrun --detach -J own -o log sh -c '{job}'")).ok();
+    lab.until("node1", "grep ready /data/log");
+    let count = |node| lab.sh(node, "ls /tmp | grep -c mosrun-").stdout;
+    for (from, to) in [("node1", "node2"), ("node2", "node1"), ("node1", "node2")] {
+        as_user(&lab, from, &format!("mosctl rehome job:own {to}")).ok();
+        assert_eq!([count(from), count(to)], ["0\n", "1\n"]);
+    }
+    assert_eq!(
+        as_user(&lab, "node2", "touch end; mosctl wait job:own; cat log").ok(),
+        "ready\nclosed\nopen\nmore\n"
+    );
+    lab.until("node2", "! ls /tmp | grep mosrun-");
+}
+
+#[test]
+fn a_saved_job_finds_its_scratch_and_a_chosen_one_is_kept() {
+    let lab = still_lab!(1);
+    let script = r#"cd /srv; mosctl wait job:$(TMPDIR=/srv mosrun --detach -o chosen sh -c 'echo $TMPDIR'); cat chosen
+        job=$(mosrun --detach -o log sh -c 'echo $$; until [ -e end ]; do sleep 0.02; done; mktemp | cut -c-12')
+        until [ -s log ]; do sleep 0.02; done
+        migckpt dump $(cat log) --tree --to image >/dev/null
+        while [ -e /tmp/mosrun-$job ]; do sleep 0.1; done
+        touch end; migckpt restore image; tail -n 1 log"#;
+    assert_eq!(lab.sh("node1", script).ok(), "/srv\n/tmp/mosrun-\n");
+}
