@@ -72,7 +72,7 @@ impl Folder {
     /// Looks at a folder. An error says why no guest can use it directly.
     pub fn find(name: &Path, user: &Rights) -> Result<Folder, String> {
         let (name, user) = (name.to_owned(), user.clone());
-        in_time(move || user.act(|| Folder::look(name)))?.map_err(|error| error.to_string())?
+        in_time(move || user.act(|| Folder::look(name)).map_err(|error| error.to_string())?)?
     }
 
     fn look(name: PathBuf) -> Result<Folder, String> {
