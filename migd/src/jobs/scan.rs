@@ -76,8 +76,7 @@ impl Jobs {
         let is_renewed = |process: &Process, stat: &Stat| {
             stat.start_time > process.kept.start_time
                 && (process.place.root().is_some() || process.place.moved_at().is_some())
-                && stat.parent == process.parent
-                && self.processes.get(&stat.parent).is_some_and(|parent| parent.kept.job == process.kept.job)
+                && self.is_in_its_place(process, stats)
         };
         let renewed =
             self.all().filter_map(|one| stats.get(&one.kept.pid).filter(|stat| is_renewed(one, stat)));
@@ -85,6 +84,17 @@ impl Jobs {
             self.processes.entry(stat.pid).and_modify(|process| process.kept.start_time = stat.start_time);
             self.changed = true;
         }
+    }
+
+    /// Whether the task with a process' PID descends from a living one of its job, by the same line of PIDs as before. A restore gives
+    /// a whole family its old PIDs, below another parent.
+    fn is_in_its_place(&self, process: &Process, stats: &BTreeMap<i32, Stat>) -> bool {
+        let parent = |child: &&Process| {
+            let stat = stats.get(&child.kept.pid).filter(|stat| stat.parent == child.parent)?;
+            self.processes.get(&stat.parent).filter(|parent| parent.kept.job == child.kept.job)
+        };
+        let mut above = std::iter::successors(parent(&process), parent).take(super::lineage::MAX_DEPTH);
+        above.any(|ancestor| ancestor.kept.find_in(stats).is_some())
     }
 
     /// Takes in descendants of jobs' processes that may have ended since, each paired with that

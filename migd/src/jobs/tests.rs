@@ -276,3 +276,13 @@ fn the_first_look_at_a_job_counts_all_that_it_has_started() {
     jobs.processes.values_mut().for_each(|process| process.age_ms = 300);
     assert_eq!(jobs.first_programs(&stats), [0; 0]);
 }
+
+#[test]
+fn a_restored_family_with_the_pids_of_a_dead_one_is_of_its_own_job() {
+    let (mut jobs, now) = (one_job(), Instant::now());
+    jobs.scanned(&table(&[stat(10, 1, 5), stat(11, 10, 6), stat(12, 11, 7)]), now);
+    jobs.arrived_together(11, &[11, 12], "n2", None, now);
+    jobs.register(&stat(20, 1, 50), 1000, JobSpec::default());
+    jobs.scanned(&table(&[stat(20, 1, 50), stat(11, 20, 51), stat(12, 11, 52)]), now);
+    assert_eq!((jobs.members("1"), jobs.members("2")), (vec![], vec![11, 12, 20]));
+}

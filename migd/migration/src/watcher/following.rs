@@ -109,10 +109,10 @@ impl Processes {
     }
 
     /// The regular files that they have open for writing, and whether for reading too. A mapping outlives its descriptor.
-    pub fn open_files(&self) -> BTreeMap<PathBuf, bool> {
+    pub fn open_files(&self, left_out: &[i32]) -> BTreeMap<PathBuf, bool> {
         let mut open = BTreeMap::new();
-        let lists =
-            self.all.iter().flat_map(|pid| ["fd", "map_files"].map(|list| format!("/proc/{pid}/{list}")));
+        let pids = self.all.iter().filter(|pid| !left_out.contains(pid));
+        let lists = pids.flat_map(|pid| ["fd", "map_files"].map(|list| format!("/proc/{pid}/{list}")));
         for link in lists.flat_map(fs::read_dir).flatten().flatten() {
             // The link has the rights of the descriptor (proc_pid_fd(5)).
             let mode = link.metadata().map_or(0, |found| found.mode());

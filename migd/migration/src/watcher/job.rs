@@ -48,6 +48,7 @@ pub fn start(
             processes,
             shepherd: None,
             is_taken_over,
+            restorers: Vec::new(),
             pipe,
             destination,
             secret: Secret(rand::random()),
@@ -76,6 +77,9 @@ struct Job {
     /// The process that changes files for those that are away, and keeps a journal of its own.
     shepherd: Option<i32>,
     is_taken_over: bool,
+    /// The processes of a restore that waited for the job at its last mark. They hold the journal of an earlier series, which is no
+    /// file of the job's.
+    restorers: Vec<i32>,
     pipe: Option<Pipe>,
     destination: Destination,
     secret: Secret,
@@ -152,7 +156,7 @@ impl Job {
             }
             Question::Prepare(destination) => {
                 self.assume(destination)?;
-                self.names.saved.prepare(&with_capabilities(|| self.processes.open_files()));
+                self.names.saved.prepare(&with_capabilities(|| self.processes.open_files(&self.restorers)));
                 serde_json::to_vec(&())
             }
             Question::Mark { destination, is_away } => {
@@ -182,6 +186,7 @@ impl Job {
     }
 
     fn mark(&mut self, is_away: bool) -> io::Result<()> {
+        self.restorers = with_capabilities(|| restorers(self.processes.first).collect());
         let open = self.note_open_files();
         open.keys().for_each(|path| self.note_written(path));
         self.write([]);
@@ -222,7 +227,7 @@ impl Job {
         let restorers = if self.is_taken_over && !batch.events.is_empty() {
             Vec::from_iter(restorers(self.processes.first))
         } else {
-            Vec::new()
+            self.restorers.clone()
         };
         for event in batch.events.iter().filter(|event| !is_full && !restorers.contains(&event.pid)) {
             let (is_own, is_shepherds) = (self.processes.has(event.pid), self.shepherd == Some(event.pid));
@@ -249,7 +254,7 @@ impl Job {
     /// Notes the files that the job writes and has not closed. They make no event, and will make none if the node dies.
     fn note_open_files(&mut self) -> BTreeMap<PathBuf, bool> {
         self.looked = Instant::now();
-        let mut open = with_capabilities(|| self.processes.open_files());
+        let mut open = with_capabilities(|| self.processes.open_files(&self.restorers));
         // The process that takes the job over writes its memory there.
         open.retain(|path, _| !(self.is_taken_over && path.starts_with("/proc")));
         open.keys().for_each(|path| self.names.written(path));

@@ -102,7 +102,7 @@ fn a_job_that_has_gone_on_from_a_checkpoint_gets_further_ones() {
     let script = r#"cd /srv/w; n=0; what='bash /srv/pipeline'
         for to in a b c; do
             mosrun -J $to -A 200ms -N 99 -C $to $what >>out 2>>err </dev/null &
-            until [ -e $to/*/000004.json ] || grep 'no checkpoints' -A1 err; do sleep 0.05; done
+            until [ -e $to/*/000004.json ] || grep 'no checkpoints' -A1 err; do kill -0 $! || { cat err >&2; exit 1; }; sleep 0.05; done
             if [ $to != a ]; then
                 migrate job:$to node2 >/dev/null || exit 1; last=$(ls $to/*/*.json | wc -l)
                 until [ $(ls $to/*/*.json | wc -l) -gt $((last + 1)) ] || grep 'no checkpoints' -A1 err; do sleep 0.05; done
@@ -110,6 +110,8 @@ fn a_job_that_has_gone_on_from_a_checkpoint_gets_further_ones() {
             mosctl kill -s KILL job:$to >/dev/null; wait; while pgrep -f '[/]srv/pipeline$' >/dev/null; do sleep 0.05; done
             what="-R $to"
         done
+        # The journal that a restore holds is no file of the job's.
+        grep -l 'a-node1-[0-9-]*/[0-9a-f-]*[.]journal' b/*/*.journal
         mosrun -I c | grep -c migckpt; touch end; mosrun -R c && seq $(wc -l <out) | cmp - out"#;
     lab.put("generations", script);
     assert_eq!(lab.sh_as(&lab.user(), "node1", "timeout 300 bash /srv/generations").ok(), "0\n");
