@@ -1,4 +1,4 @@
-//! What `migckpt` does with the processes when a job gets another home (docs/internals/homes.md). A [`Carrier`] has the
+//! Does the work of `migckpt` on the processes when a job gets another home (docs/internals/homes.md). A [`Carrier`] has the
 //! connections, sends the memory ahead, and decides where the job goes on.
 
 use super::child::{exit_status, wait_status};

@@ -27,7 +27,7 @@ const DECISIVE: [&str; 4] = ["ro", "noexec", "nosymfollow", "noacl"];
 /// How the nodes that have a file system learn of each other's changes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Sharing {
-    /// They have one kernel, as the nodes of a lab do.
+    /// The nodes have one kernel, as the nodes of a lab do.
     Kernel,
     /// The file system keeps their caches in step.
     Cluster,
@@ -56,9 +56,9 @@ pub struct Folder {
     pub path: PathBuf,
     pub sharing: Sharing,
     pub device: u64,
-    /// Those of [`DECISIVE`] that its mount has.
+    /// The options of [`DECISIVE`] that its mount has.
     options: Vec<String>,
-    /// What tells its server from all others: an address, the id of a file system, or that of a boot.
+    /// The mark that tells its server from all others: an address, the id of a file system, or that of a boot.
     server: Vec<u8>,
     /// Its inode number, and its file handle.
     root: (u64, Vec<u8>),

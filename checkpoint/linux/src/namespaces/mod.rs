@@ -31,13 +31,13 @@ static FIRST_NETWORK: OnceLock<File> = OnceLock::new();
 static JOINED_GROUPS: OnceLock<File> = OnceLock::new();
 
 impl Namespaces {
-    /// Those of a process or a thread.
+    /// The namespaces of a process or a thread.
     pub fn of(pid: i32) -> Namespaces {
         let folder = proc::Dir::open(pid, "ns").ok();
         Namespaces(KINDS.map(|kind| folder.as_ref()?.link(kind).ok()))
     }
 
-    /// Those in which this program has begun.
+    /// The namespaces in which this program has begun.
     pub fn ours() -> &'static Namespaces {
         static OURS: OnceLock<Namespaces> = OnceLock::new();
         OURS.get_or_init(|| Namespaces::of(std::process::id() as i32))

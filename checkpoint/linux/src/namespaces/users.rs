@@ -30,7 +30,7 @@ fn inner(ranges: &[Range], outer: u32) -> Option<u32> {
 }
 
 impl UserMaps {
-    /// Those of a process. `None`: it is in this program's user namespace.
+    /// The maps of a process. `None`: it is in this program's user namespace.
     pub fn of(pid: i32) -> io::Result<Option<UserMaps>> {
         if !Namespaces::of(pid).has_own("user") {
             return Ok(None);

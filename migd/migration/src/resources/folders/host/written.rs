@@ -21,7 +21,7 @@ struct Description {
     fds: Vec<(usize, FdImage)>,
 }
 
-/// What has to be opened again if the move fails.
+/// The files that have to be opened again if the move fails.
 #[derive(Default)]
 pub struct ClosedFiles(Vec<Description>);
 
