@@ -219,7 +219,7 @@ pub struct JobSpec {
     pub spread: bool,
     /// The job stays at home for good (`-h`).
     pub home: bool,
-    /// The job goes on from a checkpoint, and cannot move.
+    /// The job goes on from a checkpoint.
     pub is_restore: bool,
     /// Longest freeze the balancer may cause, milliseconds.
     pub max_downtime_ms: Option<u64>,

@@ -1,4 +1,4 @@
-//! What a daemon asks of its launcher when runs get other homes.
+//! The requests of a daemon to its launcher when runs get other homes.
 
 use crate::Cluster;
 use crate::launcher::Scratch;

@@ -85,7 +85,7 @@ pub struct Departure {
     pub arrival: Arrival,
 }
 
-/// What the launcher of a run's next home needs from the old one.
+/// The facts that the launcher of a run's next home needs from the old one.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct Arrival {
     /// The serial under which it is expected.

@@ -3,7 +3,7 @@
 //! Neither home can be the arbiter, as each may be switched off. A file in a shared folder is: the old home makes the *offer* when it
 //! has sent everything, and the job belongs to the side that renames it. So no message has to arrive, and nobody waits for a fence.
 
-/// What happens at the old home, from the freeze on.
+/// An event at the old home, from the freeze on.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum OldEvent {
     /// All of the job has been sent, and it has no ties.
@@ -16,7 +16,7 @@ pub enum OldEvent {
     Renamed { is_taken: bool },
 }
 
-/// What the old home does. After the last of a list, an event follows unless the change is over.
+/// An action of the old home. After the last of a list, an event follows unless the change is over.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum OldAction {
     /// Have the originals end with their tracer, so that they cannot go on beside their copy.
@@ -58,7 +58,7 @@ impl OldHome {
     }
 }
 
-/// What happens at the new home, when the job has been rebuilt.
+/// An event at the new home, when the job has been rebuilt.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum NewEvent {
     /// The old home has told of its offer, or is lost.
@@ -69,7 +69,7 @@ pub enum NewEvent {
     Renamed { is_taken: bool },
 }
 
-/// What the new home does.
+/// An action of the new home.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum NewAction {
     /// Rename the offer.

@@ -65,7 +65,7 @@ const OFFER: &str = "offer";
 const TAKEN: &str = "taken";
 const KEPT: &str = "kept";
 
-/// What both ends are told.
+/// The terms of a change, which both ends are told.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct Terms {
     /// The text of the key of their connections.
@@ -97,7 +97,7 @@ enum Word {
     Signals(Vec<(i32, i32)>),
 }
 
-/// What an end has from its daemon.
+/// The connections and terms that an end has from its daemon.
 struct Briefing {
     daemon: UnixStream,
     connections: [TcpStream; CONNECTIONS],
