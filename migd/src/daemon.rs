@@ -110,6 +110,7 @@ async fn serve(config: Config, read_settings: ReadSettings) -> anyhow::Result<()
     page::start(&daemon).await?;
     priority::apply(&daemon).await?;
     daemon.lineage.prepare()?;
+    rehoming::rescue::settle_all(&daemon.config).await;
     registry::restore(&daemon);
     sampler::start(&daemon)?;
     find_shepherds(&daemon);

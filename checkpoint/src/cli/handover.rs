@@ -176,7 +176,8 @@ impl Departing {
 
     /// Ends the processes. `meanwhile` is done while the kernel frees their memory.
     pub fn end(mut self, meanwhile: impl FnOnce()) {
-        self.tree.pids().into_iter().for_each(|pid| _ = linux::wait::kill(pid, libc::SIGKILL));
+        // Children come first, so that the daemon finds the rest below the root if this program is killed.
+        self.tree.pids().into_iter().rev().for_each(|pid| _ = linux::wait::kill(pid, libc::SIGKILL));
         meanwhile();
         let connections = self.tree.take_connections();
         crate::restore::reap(&self.tree.into_tids());

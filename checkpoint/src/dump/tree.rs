@@ -347,11 +347,6 @@ impl FrozenTree {
         std::mem::take(&mut self.connections)
     }
 
-    /// Makes the kernel kill the processes if this tracer ends before it lets them go.
-    pub fn end_with_tracer(&mut self) -> Result<(), TraceeError> {
-        self.members.iter_mut().try_for_each(|member| member.tracee.end_with_tracer())
-    }
-
     /// Lets all processes run on. Returns the first error after all have been tried.
     pub fn thaw(self) -> Result<(), TraceeError> {
         // The copies go first: otherwise a socket that a process closes would stay open.

@@ -155,6 +155,8 @@ pub enum Phase {
     Frozen,
     /// The process is parked as a deputy: its memory is gone.
     Parked,
+    /// The process is frozen, and its copy may run at another home.
+    Offered,
 }
 
 /// The journal's header and entries.
@@ -173,6 +175,7 @@ impl Journal {
         let phase: u64 = match self.phase {
             Phase::Frozen => 1,
             Phase::Parked => 2,
+            Phase::Offered => 3,
         };
         out[..8].copy_from_slice(&phase.to_le_bytes());
         out[8..].copy_from_slice(&(self.threads.len() as u64).to_le_bytes());
@@ -199,6 +202,7 @@ impl Journal {
         let phase = match u64_at(bytes, 0) {
             1 => Phase::Frozen,
             2 => Phase::Parked,
+            3 => Phase::Offered,
             _ => return None,
         };
         let count = usize::try_from(u64_at(bytes, 8)).ok().filter(|n| (1..=limit).contains(n))?;

@@ -306,13 +306,19 @@ impl Tracee {
         ptrace::set_regs(tid, &thread.found.regs).map_err(failed("setting registers", tid))
     }
 
-    /// Takes thread 0 into the hold loop of the stub, where it waits for a tracer that finds the journal.
-    pub(super) fn stand_in_stub(&mut self) -> Result<(), TraceeError> {
-        let Some(stub) = self.stub else { return Ok(()) };
-        let mut regs = self.injection_regs(0)?;
+    /// Takes thread `i` into the hold loop of the stub, where it waits for a tracer that finds the journal.
+    pub(super) fn stand_in_stub(&mut self, i: usize) -> Result<(), TraceeError> {
+        let stub = self.require_stub()?;
+        let mut regs = self.injection_regs(i)?;
         regs.set_rip(stub.at + stub::CODE_HOLD);
-        let tid = self.tid(0);
+        let tid = self.tid(i);
         ptrace::set_regs(tid, &regs).map_err(failed("setting registers", tid))
+    }
+
+    /// Has all threads stand still even if this tracer dies. Only [`super::recover_offered`] lets them go then.
+    pub fn hold_for_offer(&mut self) -> Result<(), TraceeError> {
+        self.write_journal(Phase::Offered)?;
+        (0..self.threads.len()).try_for_each(|i| self.stand_in_stub(i))
     }
 
     /// Runs a thread through two system-call stops, at the entry and the exit. With `interrupt`, the thread cannot

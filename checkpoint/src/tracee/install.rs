@@ -198,7 +198,7 @@ impl Tracee {
         self.stub = Some(Stub { at: plan.at, len: plan.len, site: Some(plan.site) });
         // From here on the stub is whole, and the journal holds for the threads that stand in it.
         self.write_journal(Phase::Frozen)?;
-        self.stand_in_stub()
+        self.stand_in_stub(0)
     }
 
     /// Names the limit behind an error. The room that a limit leaves is known before a freeze, but not all of it, and

@@ -481,13 +481,22 @@ pub enum Recovered {
     Untouched,
     /// A tracer had died during a freeze. Every thread has its registers back.
     Thawed,
-    /// The process is a parked deputy, and is left as it is.
+    /// The process is a parked deputy or is offered to another home, and is left as it is.
     Parked,
 }
 
 /// Makes a process whole whose tracer died while it was frozen. A process that is whole is not stopped, as some calls
 /// return to their caller because of a stop (signal(7)).
 pub fn recover(pid: i32) -> Result<Recovered, TraceeError> {
+    recover_from(pid, &[stub::Phase::Frozen])
+}
+
+/// Like [`recover`], also for a process whose offer to another home has been taken back ([`Tracee::hold_for_offer`]).
+pub fn recover_offered(pid: i32) -> Result<Recovered, TraceeError> {
+    recover_from(pid, &[stub::Phase::Frozen, stub::Phase::Offered])
+}
+
+fn recover_from(pid: i32, phases: &[stub::Phase]) -> Result<Recovered, TraceeError> {
     if !has_stub(pid)? {
         return Ok(Recovered::Untouched);
     }
@@ -496,7 +505,7 @@ pub fn recover(pid: i32) -> Result<Recovered, TraceeError> {
         tracee.thaw()?;
         return Ok(Recovered::Untouched);
     };
-    if journal.phase == stub::Phase::Parked {
+    if !phases.contains(&journal.phase) {
         tracee.leave()?;
         return Ok(Recovered::Parked);
     }

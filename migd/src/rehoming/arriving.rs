@@ -17,6 +17,7 @@ use migration::transfer::handover::{CONNECTIONS, RUNS, Terms};
 use std::collections::{BTreeMap, HashMap};
 use std::io;
 use std::net::TcpStream;
+use std::process::Stdio;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{mpsc, watch};
@@ -141,7 +142,7 @@ async fn adopt(
         }
         Adoptee::Detached { spec, account, secret, .. } => (spec, account, secret),
     };
-    let (child, socket) = migckpt::start(&owner, &["restore", "--take-over", "-"])?;
+    let (child, socket) = migckpt::start(&owner, &["restore", "--take-over", "-"], Stdio::null())?;
     let pid = child.id().ok_or("migckpt has ended")? as i32;
     register(daemon, pid, owner, *spec, &account).await?;
     let plan = daemon.lock().jobs.plan_of(pid);

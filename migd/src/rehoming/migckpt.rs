@@ -22,13 +22,13 @@ pub struct Migckpt {
 }
 
 /// Starts the command.
-pub fn start(owner: &Owner, words: &[&str]) -> Result<(Child, UnixStream), String> {
+pub fn start(owner: &Owner, words: &[&str], stdout: Stdio) -> Result<(Child, UnixStream), String> {
     let start = || {
         let (ours, theirs) = UnixStream::pair()?;
         let theirs = OwnedFd::from(theirs.into_std()?);
         let mut command = Command::new(api::beside("migckpt"));
         command.args(words).env_clear().current_dir("/");
-        command.stdin(theirs.try_clone()?).stdout(Stdio::null()).stderr(theirs);
+        command.stdin(theirs.try_clone()?).stdout(stdout).stderr(theirs);
         linux::fork::in_own_session(command.as_std_mut());
         linux::fork::as_user(command.as_std_mut(), owner.uid, owner.gid, &owner.groups);
         Ok((command.spawn()?, ours))

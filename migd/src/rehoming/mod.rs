@@ -24,6 +24,7 @@ pub mod caches;
 mod detached;
 mod migckpt;
 mod queued;
+pub mod rescue;
 mod sending;
 
 use crate::balancer::eviction;

@@ -2,11 +2,11 @@
 
 use super::caches;
 use super::migckpt::{self, Migckpt};
+use super::rescue::Record;
 use crate::Daemon;
 use crate::checkpoints::watcher;
 use crate::cluster::protocol::{Adoptee, Adoption, Answer, Question};
 use crate::guests::admission::needs;
-use checkpoint::inspect::tree;
 use cluster_key::preamble::{Preamble, PreambleKind};
 use migration::transfer::handover::{CONNECTIONS, FROZEN, REFUSED, RUNS, SILENT, Terms};
 use std::fs::{self, DirBuilder};
@@ -22,8 +22,6 @@ use wire::control::Owner;
 /// How long a node may take to say whether it would take the job, and whether it has.
 const ASK_LIMIT: Duration = Duration::from_secs(15);
 const TOLD_WITHIN: Duration = Duration::from_secs(45);
-/// The status of a `migckpt` that has left the job where it was.
-const KEPT: i32 = 4;
 
 /// Why a job has not got to another home.
 pub enum Failure {
@@ -86,14 +84,16 @@ impl Sending {
         self.ask(node, adoption, ASK_LIMIT).await.map_err(Failure::Refused)?;
         let connections = dial(self.address(node).map_err(Failure::Refused)?, token).await;
         let connections = connections.map_err(|error| Failure::Refused(format!("node {node}: {error}")))?;
-        let (mut child, socket) = migckpt::start(&self.owner, &["hand-over", &self.first.to_string()])?;
-        let mut command = Migckpt::brief(socket, connections, &terms)?;
-        let (mut ties, mut stood_us, mut may_be_offered) = (Ok(()), None, false);
+        let (record, lock) = Record::write(&self.daemon.config, self.first, &self.owner, &terms.folder)?;
+        let words = ["hand-over", &self.first.to_string()];
+        let begun = migckpt::start(&self.owner, &words, lock.into())
+            .and_then(|(child, socket)| Ok((child, Migckpt::brief(socket, connections, &terms)?)));
+        let (mut child, mut command) = begun.inspect_err(|_| record.remove())?;
+        let (mut ties, mut stood_us) = (Ok(()), None);
         let attend = async {
             command.expect(FROZEN).await?;
             ties = self.clear_for(node).await;
-            may_be_offered = ties.is_ok();
-            command.answer(may_be_offered).await;
+            command.answer(ties.is_ok()).await;
             command.expect(RUNS).await
         };
         let down = tokio::select! {
@@ -103,13 +103,13 @@ impl Sending {
         command.answer(false).await;
         stood_us = stood_us.or(command.expect(RUNS).await);
         let status = child.wait().await.ok();
+        let has_left = record.settle().await;
         let stood_ms = stood_us.as_ref().and_then(|us| Some(us.parse::<f64>().ok()? / 1000.0));
         let cpu_ms = self.adoptee.number().and_then(|number| self.daemon.lock().jobs.cpu_ms_of(number));
         // The answer comes when the new home has put the job into its books, or has got rid of all of it.
         let there = self.ask(node, Question::Adopted { token, cpu_ms }, TOLD_WITHIN).await;
         let (Err(there), None) = (there, stood_us) else { return Ok(stood_ms) };
-        let is_kept = status.and_then(|status| status.code()) == Some(KEPT);
-        if !is_kept && !self.make_whole().await && may_be_offered {
+        if has_left {
             return Err(Failure::Unheard(there));
         }
         ties?;
@@ -138,18 +138,6 @@ impl Sending {
         };
         let is_noted = watcher::leave_for_good(&self.daemon, self.first, series, *secret).await;
         is_noted.then_some(()).ok_or_else(|| "the journal of its checkpoints cannot be written".into())
-    }
-
-    /// Lets processes go on whose tracer may have been killed. Returns whether the job lives here.
-    async fn make_whole(&self) -> bool {
-        let first = self.first;
-        let recover = move || {
-            let all = tree::descendants(first);
-            let job = &all[checkpoint::cli::handover::restorers(first).count().min(all.len())..];
-            job.iter().filter(|pid| checkpoint::tracee::recover(**pid).is_ok()).count() > 0
-                && tree::lives(first)
-        };
-        tokio::task::spawn_blocking(recover).await.unwrap_or(false)
     }
 
     async fn adoption(&self, way: Option<([u8; 15], Terms)>) -> Result<Question, String> {

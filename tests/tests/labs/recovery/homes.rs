@@ -304,9 +304,49 @@ fn one_copy_runs_if_the_old_end_is_killed() {
     start_counter(&lab);
     let asking = begin_offer(&lab, REHOME, "cat");
     lab.sh("node1", "pkill -KILL -x migckpt").ok();
+    await_counting(&lab, "node1");
     continue_restore(&lab);
-    asking.end().ok();
+    asking.end().fails(4, "keeps its home");
+    end_counter(&lab, "node1");
+}
+
+#[test]
+fn a_job_outlives_its_old_end_before_the_offer_and_after_it_is_taken() {
+    let Some(lab) = lab(2) else { return };
+    lab.put("threads.py", include_str!("../../../programs/recovery/homes/threads.py"));
+    lab.put("doomed.py", include_str!("../../../programs/recovery/homes/doomed.py"));
+    as_user(&lab, "node1", "mosrun --detach -J count -o log python3 -c \"$(cat /srv/threads.py)\"").ok();
+    await_counting(&lab, "node1");
+    let wrap = "real=$(command -v migckpt); cp $real /srv/doomed.py /tmp; chmod 755 /tmp/doomed.py; mount --bind /tmp/doomed.py $real";
+    lab.sh("node1", wrap).ok();
+    lab.sh("node1", &format!("echo offer >/tmp/step; {REHOME}")).fails(4, "status: 159");
+    await_counting(&lab, "node1");
+    lab.sh("node1", &format!("echo discard >/tmp/step; {REHOME}")).ok();
+    lab.until("node1", "! pgrep python3");
     end_counter(&lab, "node2");
+}
+
+#[test]
+fn the_next_daemon_sees_to_the_originals_of_a_killed_end() {
+    for home in ["node1", "node2"] {
+        let Some(lab) = lab(2) else { return };
+        start_counter(&lab);
+        let _asking = begin_offer(&lab, REHOME, "cat");
+        let daemon = "$(ps -o ppid= -p $(pgrep -o -x migckpt))";
+        lab.sh("node1", &format!("kill -STOP {daemon}; pkill -KILL -x migckpt")).ok();
+        lab.sh("node1", "while pgrep -r R,S,D -x migckpt; do :; done; migckpt recover $(pgrep -x cat)")
+            .fails(4, "migd");
+        if home == "node2" {
+            continue_restore(&lab);
+            await_counting(&lab, "node2");
+        }
+        lab.verb("restart", &["--daemon", "node1"]).ok();
+        lab.await_up("node1", 2);
+        continue_restore(&lab);
+        lab.until(if home == "node1" { "node2" } else { "node1" }, "! pgrep -x cat");
+        lab.sh("node1", "rm -rf /data/.mos-rehome-*").ok();
+        end_counter(&lab, home);
+    }
 }
 
 #[test]

@@ -2,6 +2,9 @@
 //!
 //! Neither home can be the arbiter, as each may be switched off. A file in a shared folder is: the old home makes the *offer* when it
 //! has sent everything, and the job belongs to the side that renames it. So no message has to arrive, and nobody waits for a fence.
+//!
+//! The originals stand still from before the offer on, whatever becomes of their tracer. If that dies, its daemon goes on in its
+//! place, from [`OldHome::Offering`] with [`OldEvent::Failed`].
 
 /// An event at the old home, from the freeze on.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -19,11 +22,11 @@ pub enum OldEvent {
 /// An action of the old home. After the last of a list, an event follows unless the change is over.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum OldAction {
-    /// Have the originals end with their tracer, so that they cannot go on beside their copy.
-    Bind,
+    /// Have the originals stand still even without their tracer, so that they cannot go on beside their copy.
+    Hold,
     /// Make the offer, and tell the new home.
     Offer,
-    /// Rename the offer.
+    /// Rename the offer, or see to it that none can be made.
     TakeBack,
     Thaw,
     Discard,
@@ -40,10 +43,10 @@ pub enum OldHome {
 
 impl OldHome {
     pub fn step(&mut self, event: OldEvent) -> &'static [OldAction] {
-        use OldAction::{Bind, Discard, Offer, TakeBack, Thaw};
+        use OldAction::{Discard, Hold, Offer, TakeBack, Thaw};
         use OldHome::{Offering, Over, Sending, TakingBack};
         let (next, actions): (_, &[_]) = match (*self, event) {
-            (Sending, OldEvent::Sent) => (Offering, &[Bind, Offer]),
+            (Sending, OldEvent::Sent) => (Offering, &[Hold, Offer]),
             (Offering, OldEvent::Failed) => (TakingBack, &[TakeBack]),
             (Sending, OldEvent::Failed) | (TakingBack, OldEvent::Renamed { is_taken: false }) => {
                 (Over, &[Thaw])

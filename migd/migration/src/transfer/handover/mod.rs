@@ -163,10 +163,26 @@ fn limit(socket: &TcpStream, patience: Duration) -> io::Result<()> {
     socket.set_read_timeout(Some(patience)).and_then(|()| socket.set_write_timeout(Some(patience)))
 }
 
+fn is_gone(error: &io::Error) -> bool {
+    matches!(error.kind(), ErrorKind::NotFound | ErrorKind::StaleNetworkFileHandle)
+}
+
+/// Has the old home keep the job, unless the new one has taken the offer in this folder. Returns whether it has.
+pub fn take_back(folder: &Path) -> bool {
+    loop {
+        // A file server may still get the request for an offer from an end that has been killed. No offer can be made without the folder.
+        match std::fs::remove_dir(folder) {
+            Err(error) if matches!(error.kind(), ErrorKind::DirectoryNotEmpty | ErrorKind::AlreadyExists) => {
+                return rename_offer(folder, KEPT);
+            }
+            Err(error) if !is_gone(&error) => std::thread::sleep(Duration::from_secs(1)),
+            _ => return false,
+        }
+    }
+}
+
 /// Renames the offer, or finds that it is gone. Returns whether the new home has it afterwards.
 fn rename_offer(folder: &Path, name: &str) -> bool {
-    let is_gone =
-        |error: &io::Error| matches!(error.kind(), ErrorKind::NotFound | ErrorKind::StaleNetworkFileHandle);
     loop {
         // NFS may report a failure of a rename that it has made (rename(2)).
         let found = match std::fs::rename(folder.join(OFFER), folder.join(name)) {
@@ -191,10 +207,13 @@ mod tests {
     fn both_sides_agree_on_who_has_the_offer() {
         for _ in 0..200 {
             let folder = tempfile::tempdir().expect("a folder");
-            std::fs::File::create_new(folder.path().join(OFFER)).expect("made");
             let (new, old) = std::thread::scope(|scope| {
-                let new = scope.spawn(|| rename_offer(folder.path(), TAKEN));
-                (rename_offer(folder.path(), KEPT), new.join().expect("ends"))
+                let new = scope.spawn(|| {
+                    let _ = std::fs::File::create_new(folder.path().join(OFFER));
+                    rename_offer(folder.path(), TAKEN)
+                });
+                let old = scope.spawn(|| take_back(folder.path()));
+                (new.join().expect("ends"), old.join().expect("ends"))
             });
             assert_eq!(new, old);
         }

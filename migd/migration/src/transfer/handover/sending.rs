@@ -1,9 +1,7 @@
 //! The old home's end: sends the memory in rounds, then the frozen job, and offers it.
 
-use super::{
-    Briefing, EPOCH, FROZEN, KEPT, OFFER, Opening, PATIENCE, REFUSED, RUNS, SILENT, Sink, Terms, Word,
-};
-use super::{hear, limit, rename_offer, scratch, tell};
+use super::{Briefing, EPOCH, FROZEN, OFFER, Opening, PATIENCE, REFUSED, RUNS, SILENT, Sink, Terms, Word};
+use super::{hear, limit, scratch, take_back, tell};
 use crate::resources::folders::caches;
 use crate::transfer::commit::offer::{OldAction, OldEvent, OldHome};
 use crate::transfer::source::candidates::Candidate;
@@ -12,6 +10,7 @@ use anyhow::{Context, anyhow, bail, ensure};
 use api::move_options::{Manner, PostCopy};
 use checkpoint::cli::handover::Departing;
 use checkpoint::restore::ahead::fitting;
+use checkpoint::tracee::Tracee;
 use linux::time_namespace::{Offsets, clocks_ns};
 use std::collections::BTreeMap;
 use std::io::{self, BufWriter, Read, Write};
@@ -166,10 +165,14 @@ impl Sender {
         loop {
             for action in machine.step(event) {
                 let done = match action {
-                    OldAction::Bind => job.tree.end_with_tracer().map_err(anyhow::Error::from),
+                    OldAction::Hold => job
+                        .tree
+                        .tracees_mut()
+                        .try_for_each(Tracee::hold_for_offer)
+                        .map_err(anyhow::Error::from),
                     OldAction::Offer => self.offer().map(|()| event = OldEvent::Runs),
                     OldAction::TakeBack => {
-                        event = OldEvent::Renamed { is_taken: rename_offer(&folder, KEPT) };
+                        event = OldEvent::Renamed { is_taken: take_back(&folder) };
                         Ok(())
                     }
                     OldAction::Thaw => {
@@ -208,8 +211,8 @@ impl Sender {
         job.end(|| drop(tell(&mut self.control, &Word::Signals(signals))));
         // Otherwise the new home may still have to look at the offer.
         if is_heard {
-            let _ = std::fs::remove_dir_all(&self.terms.folder);
             let _ = writeln!(self.daemon, "{RUNS} {}", stood.as_micros());
+            let _ = std::fs::remove_dir_all(&self.terms.folder);
         }
     }
 }
