@@ -12,12 +12,10 @@ use linux::proc::status::Status;
 use linux::wait;
 use nix::errno::Errno;
 use nix::fcntl::OFlag;
-use nix::sys::prctl::set_pdeathsig;
 use nix::sys::signal::{SigSet, SigmaskHow, Signal, sigprocmask};
 use nix::sys::signalfd::{SfdFlags, SignalFd};
 use nix::sys::wait::{Id, WaitPidFlag, waitid};
 use nix::unistd::{Pid, Uid, pause, pipe2, setpgid, setresuid, setsid};
-use std::collections::BTreeSet;
 use std::convert::Infallible;
 use std::fs::File;
 use std::io::{Read, Write};
@@ -39,17 +37,9 @@ pub fn spawn(
     files: &FilesImage,
     setup: impl FnOnce(i32) -> Result<(), RestoreError>,
 ) -> Result<i32, RestoreError> {
-    start(|| fork_as(pid), files, setup)
-}
-
-fn start(
-    fork: impl FnOnce() -> Result<Side, RestoreError>,
-    files: &FilesImage,
-    setup: impl FnOnce(i32) -> Result<(), RestoreError>,
-) -> Result<i32, RestoreError> {
     let (ours, theirs) =
         pipe2(OFlag::O_CLOEXEC).map_err(|errno| RestoreError::file("making a pipe", errno))?;
-    match fork()? {
+    match fork_as(pid)? {
         Side::Child => {
             drop(ours);
             let Err(error) = become_shell(setup, theirs, files);
@@ -61,58 +51,6 @@ fn start(
             hear(child, ours)?;
             Ok(child)
         }
-    }
-}
-
-/// A process that has built a table of descriptors for another one to take. Dropped, it ends.
-pub struct Helper {
-    pid: i32,
-}
-
-/// Most forks that are tried for a helper whose PID no process of the image needs.
-const HELPER_TRIES: usize = 64;
-
-impl Helper {
-    /// Starts a helper whose PID is none of `avoid`. `setup` is as in [`spawn`].
-    pub fn start(
-        avoid: &BTreeSet<i32>,
-        files: &FilesImage,
-        setup: impl Fn(i32) -> Result<(), RestoreError>,
-    ) -> Result<Helper, RestoreError> {
-        let mut unfit = Vec::new();
-        for _ in 0..HELPER_TRIES {
-            let fork = || fork(0, None).map_err(|errno| RestoreError::Fork { pid: 0, errno });
-            let prepared = |keep| {
-                // The helper ends with this program, whatever becomes of it.
-                set_pdeathsig(Signal::SIGKILL)
-                    .map_err(|errno| RestoreError::file("PR_SET_PDEATHSIG", errno))?;
-                setup(keep)
-            };
-            let helper = Helper { pid: start(fork, files, prepared)? };
-            if !avoid.contains(&helper.pid) {
-                return Ok(helper);
-            }
-            // The unfit helper is kept until there is a better one: otherwise its PID would come again.
-            unfit.push(helper);
-        }
-        Err(RestoreError::Unfit("no process could be started with a number that is not needed".into()))
-    }
-
-    /// PID of the helper.
-    pub fn pid(&self) -> i32 {
-        self.pid
-    }
-
-    /// Whether the helper has this descriptor.
-    pub fn has(&self, fd: i32) -> bool {
-        std::fs::symlink_metadata(format!("/proc/{}/fd/{fd}", self.pid)).is_ok()
-    }
-}
-
-impl Drop for Helper {
-    fn drop(&mut self) {
-        let _ = wait::kill(self.pid, libc::SIGKILL);
-        let _ = wait::child(self.pid);
     }
 }
 

@@ -20,7 +20,7 @@ use linux::fd;
 use nix::fcntl::{FcntlArg, OFlag, fcntl, open};
 use nix::sys::stat::Mode;
 use std::collections::BTreeMap;
-use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
 
 /// Highest descriptor number of an image.
 const MAX_FD: i32 = 1 << 20;
@@ -45,26 +45,45 @@ pub fn build(
     no_input: bool,
     keep: i32,
 ) -> Result<(), RestoreError> {
-    let own = own_streams(no_input)?;
-    let (fds, mut made) = (files.by_file(), Vec::with_capacity(files.files.len()));
-    for (index, file) in files.files.iter().enumerate() {
-        if let Some(&given) = given.get(&index) {
-            made.push(Some(given));
-            continue;
+    let opened = Opened::of(files, given, no_input)?;
+    // `arrange` closes them.
+    std::mem::forget(opened.own);
+    arrange(files, &|fd| opened.sources.get(&fd.fd).copied(), keep)
+}
+
+/// The open files of a table, in this process. Dropped, those that were opened for it are closed.
+pub struct Opened {
+    /// This process' descriptors, by their numbers in the table. The table's process makes the others later.
+    pub sources: BTreeMap<i32, i32>,
+    own: Vec<OwnedFd>,
+}
+
+impl Opened {
+    /// Opens the files. The arguments are those of [`build`].
+    pub fn of(
+        files: &FilesImage,
+        given: &BTreeMap<usize, i32>,
+        no_input: bool,
+    ) -> Result<Opened, RestoreError> {
+        let mut own = Vec::from(own_streams(no_input)?);
+        let streams = [0, 1, 2].map(|stream| own[stream].as_raw_fd());
+        let mut sources = BTreeMap::new();
+        for (index, (file, fds)) in files.files.iter().zip(files.by_file()).enumerate() {
+            let numbers = || fds.iter().map(|fd| fd.fd);
+            // A copy of a standard stream is the same as that stream.
+            let stream = numbers().filter(|&number| number <= 2).max();
+            let made = match (given.get(&index), stream.or(numbers().max())) {
+                (None, Some(number)) => open_one(file, number, &streams, &mut own)?,
+                (given, _) => given.copied(),
+            };
+            let source = |number| match streams::source(file, number) {
+                Some(stream) if number <= 2 => Some(streams[stream]),
+                _ => made,
+            };
+            sources.extend(numbers().filter_map(|number| Some((number, source(number)?))));
         }
-        let numbers = || fds[index].iter().map(|fd| fd.fd);
-        // A copy of a standard stream is the same as that stream.
-        let stream = numbers().filter(|&number| number <= 2).max();
-        made.push(match stream.or(numbers().max()) {
-            Some(number) => open_one(file, number, &own)?,
-            None => None,
-        });
+        Ok(Opened { sources, own })
     }
-    let source = |fd: &FdImage| match streams::source(&files.files[fd.file as usize], fd.fd) {
-        Some(stream) if fd.fd <= 2 => Some(own[stream]),
-        _ => made[fd.file as usize],
-    };
-    arrange(files, &source, keep)
 }
 
 /// Whether a file refers to another process. The file is given to its owner when that process is there
@@ -73,18 +92,23 @@ pub(super) fn is_late(file: &OpenFile) -> bool {
     referred(file) != 0
 }
 
-fn own_streams(no_input: bool) -> Result<[i32; 3], RestoreError> {
+fn own_streams(no_input: bool) -> Result<[OwnedFd; 3], RestoreError> {
     let null = open("/dev/null", OFlag::O_RDWR | OFlag::O_CLOEXEC, Mode::empty())
         .map_err(|errno| RestoreError::file("opening /dev/null", errno))?;
     let (input, output, errors) = (std::io::stdin(), std::io::stdout(), std::io::stderr());
     // A closed stream becomes `/dev/null`: there is nothing to write to, and nothing to read from.
-    let copy_or_null = |fd: BorrowedFd<'_>| copy(fd).or_else(|_| copy(null.as_fd()));
-    let input = if no_input { copy(null.as_fd())? } else { copy_or_null(input.as_fd())? };
+    let copy_or_null = |fd: BorrowedFd<'_>| copy(fd).or_else(|_| copy(null.as_fd())).map(fd::own);
+    let input = copy_or_null(if no_input { null.as_fd() } else { input.as_fd() })?;
     Ok([input, copy_or_null(output.as_fd())?, copy_or_null(errors.as_fd())?])
 }
 
-/// Opens one file of the table. `None`: the file is made later, or elsewhere.
-fn open_one(file: &OpenFile, number: i32, own: &[i32; 3]) -> Result<Option<i32>, RestoreError> {
+/// Opens one file of the table, and adds a new descriptor to `all`. `None`: the file is made later, or elsewhere.
+fn open_one(
+    file: &OpenFile,
+    number: i32,
+    own: &[i32; 3],
+    all: &mut Vec<OwnedFd>,
+) -> Result<Option<i32>, RestoreError> {
     let opened = match &file.kind {
         FileKind::Pipe { internal: true }
         | FileKind::Socket { .. }
@@ -101,7 +125,7 @@ fn open_one(file: &OpenFile, number: i32, own: &[i32; 3]) -> Result<Option<i32>,
         },
         _ => make_local(file)?,
     };
-    copy(opened.as_fd()).map(Some)
+    Ok(Some(all.push_mut(fd::own(copy(opened.as_fd())?)).as_raw_fd()))
 }
 
 /// Opens this program's terminal, for a file that is a terminal beside the standard streams.

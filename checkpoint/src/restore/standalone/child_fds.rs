@@ -1,14 +1,10 @@
 //! Fills the descriptor table of a process that its parent has made. The child inherits a descriptor where both have
-//! the same open file at a number. Injected calls take the others from a helper process.
-//!
-//! The helper is a child of this program, runs [`table::build`](crate::restore::table::build), and ends when its descriptors
-//! have been taken (pidfd_getfd(2)). It is not a process of the image.
+//! the same open file at a number. This program opens the others, and injected calls take them from it (pidfd_getfd(2)).
 
 use crate::image::streams::{is_stream, source};
 use crate::image::{FdImage, FilesImage};
 use crate::restore::RestoreError;
-use crate::restore::shell::Helper;
-use crate::restore::table::is_late;
+use crate::restore::table::{Opened, is_late};
 use crate::tracee::{Call, Tracee};
 use std::collections::BTreeSet;
 
@@ -28,12 +24,12 @@ pub fn inherited(child: &FilesImage, parent: &FilesImage) -> BTreeSet<i32> {
 }
 
 /// Gives `child` the descriptor table of its image. `kept`: descriptors that the child has already. The others are
-/// taken from `helper`.
+/// taken from `opened`.
 pub fn take(
     child: &mut Tracee,
     files: &FilesImage,
     kept: &BTreeSet<i32>,
-    helper: Option<&Helper>,
+    opened: Option<&Opened>,
 ) -> Result<(), RestoreError> {
     let mut calls = close_all_but(kept);
     for fd in files.fds.iter().filter(|fd| kept.contains(&fd.fd)) {
@@ -42,8 +38,8 @@ pub fn take(
         calls.push(Call::must("setting close-on-exec", libc::SYS_fcntl, args));
     }
     child.must_all(0, &calls)?;
-    let Some(helper) = helper else { return Ok(()) };
-    let args = [helper.pid() as u64, 0, 0, 0, 0, 0];
+    let Some(Opened { sources, .. }) = opened else { return Ok(()) };
+    let args = [std::process::id().into(), 0, 0, 0, 0, 0];
     let opened = child.must(0, "pidfd_open", libc::SYS_pidfd_open, args)? as u64;
     let door = crate::restore::descriptors::numbers::unused(files)
         .find(|&number| number as u64 != opened)
@@ -55,15 +51,12 @@ pub fn take(
     let (mut taken, mut lowest) = (kept.clone(), 0);
     taken.insert(door as i32);
     for fd in files.fds.iter().filter(|fd| !kept.contains(&fd.fd)) {
-        if !helper.has(fd.fd) {
-            // The process itself makes this descriptor later.
-            continue;
-        }
+        let Some(&source) = sources.get(&fd.fd) else { continue };
         // The kernel gives the lowest number that is free.
         while taken.contains(&lowest) {
             lowest += 1;
         }
-        let args = [door, fd.fd as u64, 0, 0, 0, 0];
+        let args = [door, source as u64, 0, 0, 0, 0];
         calls.push(Call::must("taking a descriptor", libc::SYS_pidfd_getfd, args));
         expected.push(Some(lowest));
         if lowest != fd.fd {

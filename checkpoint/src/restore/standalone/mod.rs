@@ -127,7 +127,6 @@ fn rebuild_all<R: Read>(
     changes.begin_anew(images, &files)?;
     images.iter().try_for_each(|image| table::check(&image.files))?;
     let shared = table::make_shared(images, &objects)?;
-    let ids = images.iter().flat_map(ids_of).collect();
     let mut put_back = changes::put_back(images)?;
     for path in &put_back {
         files.add(Created::Name(OsStr::from_bytes(path).into()));
@@ -135,7 +134,7 @@ fn rebuild_all<R: Read>(
     put_back.extend(changes.gone.iter().filter(|path| changes.copied.contains_key(*path)).cloned());
     let objects = Some(objects);
     let empty = made_ahead(placed.as_ref());
-    let mut here = LocalFiles { shared, how, ids, empty, objects, put_back, segments: Cleanup::default() };
+    let mut here = LocalFiles { shared, how, empty, objects, put_back, segments: Cleanup::default() };
     let cpu = OneCpu::take(images.len());
     let (clocks, mut family) = match placed {
         Some((tasks, prefills)) => {
@@ -200,8 +199,6 @@ fn rebuild_all<R: Read>(
 struct LocalFiles {
     shared: table::SharedFiles,
     how: Standalone,
-    /// All PIDs and TIDs that the processes need.
-    ids: BTreeSet<i32>,
     /// The PIDs of the tasks that were made ahead, which have no descriptors.
     empty: BTreeSet<i32>,
     /// Objects of the image, until they are sealed.
@@ -237,12 +234,9 @@ impl Hooks for LocalFiles {
         let parent = parent.filter(|_| !self.empty.contains(&images[who].pid));
         let kept = parent.map(|parent| child_fds::inherited(files, &parent.files)).unwrap_or_default();
         let complete = files.fds.iter().all(|fd| kept.contains(&fd.fd));
-        let build = |keep| table::build(files, &self.shared.given[who], self.how.no_input, keep);
-        let helper = match complete {
-            true => None,
-            false => Some(shell::Helper::start(&self.ids, files, build)?),
-        };
-        child_fds::take(child, files, &kept, helper.as_ref())
+        let opened =
+            (!complete).then(|| table::Opened::of(files, &self.shared.given[who], self.how.no_input));
+        child_fds::take(child, files, &kept, opened.transpose()?.as_ref())
     }
 
     fn session_made(&mut self, session: i32, leader: &mut Tracee) -> Result<(), RestoreError> {
