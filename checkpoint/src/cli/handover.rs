@@ -93,8 +93,10 @@ pub(super) fn take_over(carrier: &Carrier) -> Result<ExitCode, Failure> {
 pub struct Departing {
     /// The processes.
     pub tree: FrozenTree,
-    /// Their states.
+    /// Their states, which still lack the guard pages.
     pub images: Vec<ProcessImage>,
+    /// The texts of their `maps` from before they got stubs, by their PIDs.
+    pub maps: Vec<(i32, Vec<u8>)>,
     /// When their freeze began.
     pub since: Instant,
     objects: Vec<Object>,
@@ -120,7 +122,9 @@ impl Departing {
         scratch: &[PathBuf],
     ) -> Result<Result<Departing, Vec<Blocker>>, dump::Error> {
         let (since, mut tree) = (Instant::now(), FrozenTree::freeze(root)?);
-        let (pids, mut images) = (tree.pids(), tree.read()?);
+        let maps =
+            tree.tracees().filter_map(|one| Some((one.pid(), one.maps_at_freeze()?.to_vec()))).collect();
+        let (pids, mut images) = (tree.pids(), tree.read_but_guards()?);
         let mut blockers = tree::blockers(&images);
         blockers
             .extend(inspect::new_surroundings(tree.pids(), Rules::Standalone).into_iter().map(|one| one.1));
@@ -138,7 +142,7 @@ impl Departing {
         marks.retain(|mark| !scratch.iter().any(|own| path(&mark.path).starts_with(own)));
         // Another machine can tell by these that it has equal files.
         marks.iter_mut().filter(|mark| is_installed(path(&mark.path))).for_each(marks::complete);
-        Ok(Ok(Departing { tree, images, since, objects }))
+        Ok(Ok(Departing { tree, images, maps, since, objects }))
     }
 
     /// Writes the image, without the ranges of memory that the other machine has: `carried`, by PIDs.

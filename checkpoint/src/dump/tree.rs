@@ -155,8 +155,17 @@ impl FrozenTree {
 
     /// Reads everything but memory, including the contents of pipes and sockets between the processes.
     pub fn read(&mut self) -> Result<Vec<ProcessImage>, DumpError> {
+        self.read_with(true)
+    }
+
+    /// Like [`Self::read`], but without guard pages ([`Self::read_states_but_guards`]).
+    pub fn read_but_guards(&mut self) -> Result<Vec<ProcessImage>, DumpError> {
+        self.read_with(false)
+    }
+
+    fn read_with(&mut self, guards: bool) -> Result<Vec<ProcessImage>, DumpError> {
         let family = Family::of(self.pids());
-        let mut images = self.read_each(&family, true)?;
+        let mut images = self.read_each(&family, guards)?;
         terminals::read(&family, &mut images)?;
         let mut flight =
             sockets::read(&family, &mut images, self.others, Rules::Standalone, Waiting::Listed)?;

@@ -142,11 +142,16 @@ impl Sender {
         writeln!(self.daemon, "{FROZEN}")?;
         let made = Vec::from_iter(candidates.iter().map(|one| (one.ids.pid, one.ids.ppid)));
         let (fitting, pids) = (fitting(&made, &job.images), job.tree.pids());
+        // Pre-copy follows only the first of several processes with one memory.
+        if memory.follows_all(&pids) {
+            job.maps.drain(..).for_each(|(pid, maps)| memory.frozen_with(pid, maps));
+        }
         memory.follow_only(|pid| fitting.contains(&pid));
         let carried = memory.last(&mut out, &pids, &job.images, &BTreeMap::new())?;
         rounds::image(&mut out).and_then(|()| out.flush())?;
         // The link lasts as long as its writer, and the new home closes it when it has read everything.
         std::mem::forget(out);
+        pids.iter().zip(&mut job.images).try_for_each(|(&pid, image)| memory.find_guards(pid, image))?;
         limit(&self.socket, PATIENCE + crate::time_for(pids.len()))?;
         let mut control = BufWriter::with_capacity(64 << 10, &mut self.control);
         scratch::send(&self.terms.scratch, &mut control)?;

@@ -152,7 +152,8 @@ impl Leaving {
         memory.tell_frozen(&mut out, now.as_deref(), node.work_where_shown(&pids))?;
         // Pre-copy follows only the first of several processes with one memory.
         if memory.follows_all(&pids) {
-            tree.tracees().for_each(|tracee| memory.frozen_with(tracee));
+            let maps = tree.tracees().filter_map(|one| Some((one.pid(), one.maps_at_freeze()?)));
+            maps.for_each(|(pid, maps)| memory.frozen_with(pid, maps.to_vec()));
         }
 
         let beating = out.pulse_while_reading(&pids);

@@ -21,7 +21,6 @@ use checkpoint::live::source::{Carried, Source, SourceError};
 use checkpoint::live::{DeferredPages, LiveError, Parent, Tracker, Untracked, hot, in_use};
 use checkpoint::page_set::PageSet;
 use checkpoint::ranges::Ranges;
-use checkpoint::tracee::Tracee;
 use linux::userfaultfd::Tracking;
 use linux::vm_flags;
 use machine::core_files;
@@ -626,10 +625,9 @@ impl PreCopy {
 
     /// Sets the mappings with which a process was frozen, whose memory no other one has. The target need not hear of
     /// memory that is mapped to read the state of the process.
-    pub fn frozen_with(&mut self, tracee: &Tracee) {
-        let followed = self.sources.iter_mut().find(|followed| followed.source.pid() == tracee.pid());
-        if let Some((followed, maps)) = followed.zip(tracee.maps_at_freeze()) {
-            followed.source.stands_with(maps.to_vec());
+    pub fn frozen_with(&mut self, pid: i32, maps: Vec<u8>) {
+        if let Some(followed) = self.sources.iter_mut().find(|followed| followed.source.pid() == pid) {
+            followed.source.stands_with(maps);
         }
     }
 
