@@ -3,6 +3,7 @@
 //! The folders sort the files by topic. Every module is named from the root: `linux::statx`.
 
 pub mod bpf;
+pub mod control_groups;
 mod descriptors;
 mod files;
 mod memory;

@@ -29,6 +29,7 @@ fn for_move(kind: &str) -> &'static str {
                       `migckpt dump --tree` saves kinds of memory that do not move"
         }
         "namespace" => "start the job in a way that can move: see docs/containers.md",
+        "limit" => "move all processes of its control group together, or start it without that limit",
         "core" => {
             "start it after `ulimit -c 0`, or give all nodes the same plain name as kernel.core_pattern"
         }

@@ -14,6 +14,8 @@ pub mod process;
 pub mod room;
 pub mod shared_folder;
 
+use linux::control_groups::folders;
+pub use linux::control_groups::{group_path, group_root, own_group};
 use linux::proc::status::Status;
 use nix::sched::CpuSet;
 use serde::{Deserialize, Serialize};
@@ -77,19 +79,13 @@ impl Machine {
         let theirs = pid.and_then(|pid| linux::proc::text(pid, "cgroup").ok());
         let groups = theirs.or_else(|| linux::proc::text("self", "cgroup").ok()).unwrap_or_default();
         let mounts = linux::proc::text("self", "mountinfo").unwrap_or_default();
-        let folders = |controller| Machine::folders(&mounts, &groups, controller);
+        let folders = |controller| folders(&mounts, &groups, controller);
         Machine {
             cpu_groups: folders("cpu"),
             memory_groups: folders("memory"),
             unified: folders(""),
             ..Machine::default()
         }
-    }
-
-    /// The folders of a process' group with this controller, and of the groups above it.
-    pub fn folders(mounts: &str, groups: &str, controller: &str) -> Vec<PathBuf> {
-        let place = group_mount(mounts, controller).zip(group_path(groups, controller));
-        place.map(|(mount, path)| upwards(&mount, &path)).unwrap_or_default()
     }
 
     /// The room in the machine and in each limited group.
@@ -215,26 +211,12 @@ fn number(folder: &Path, name: &str) -> Option<u64> {
     read(folder, name).trim().parse().ok()
 }
 
-/// The daemon's own control group in the hierarchy that has this controller. An empty name stands for the
-/// hierarchy of version 2.
-pub fn own_group(controller: &str) -> Option<PathBuf> {
-    let groups = linux::proc::text("self", "cgroup").ok()?;
-    let path = group_path(&groups, controller)?;
-    let own = group_root(controller)?.join(path.trim_start_matches('/'));
-    own.is_dir().then_some(own)
-}
-
-/// The mount point of the hierarchy that has this controller.
-pub fn group_root(controller: &str) -> Option<PathBuf> {
-    group_mount(&linux::proc::text("self", "mountinfo").ok()?, controller)
-}
-
 /// The file whose line `oom_kill` counts kills for lack of memory among processes in these groups (the text of
 /// `/proc/PID/cgroup`), and among as few others as possible.
 pub fn count_of_kills(groups: &str) -> PathBuf {
     let mounts = linux::proc::text("self", "mountinfo").unwrap_or_default();
     let nearest = |(controller, name): (&str, &str)| {
-        let folders = upwards(&group_mount(&mounts, controller)?, &group_path(groups, controller)?);
+        let folders = folders(&mounts, groups, controller);
         folders.iter().map(|folder| folder.join(name)).find(|file| file.exists())
     };
     let of_group = [("memory", "memory.oom_control"), ("", "memory.events")].into_iter().find_map(nearest);
@@ -243,35 +225,6 @@ pub fn count_of_kills(groups: &str) -> PathBuf {
 
 fn read(folder: &Path, name: &str) -> String {
     fs::read_to_string(folder.join(name)).unwrap_or_default()
-}
-
-/// The path of this process' group in `/proc/self/cgroup`. An empty controller stands for the unified hierarchy.
-pub fn group_path(groups: &str, controller: &str) -> Option<String> {
-    groups.lines().find_map(|line| {
-        let mut parts = line.splitn(3, ':').skip(1);
-        let (controllers, path) = (parts.next()?, parts.next()?);
-        controllers.split(',').any(|name| name == controller).then(|| path.to_string())
-    })
-}
-
-/// The mount point of the hierarchy that has this controller (`/proc/PID/mountinfo`, proc(5)).
-fn group_mount(mounts: &str, controller: &str) -> Option<PathBuf> {
-    mounts.lines().find_map(|line| {
-        let (place, kind) = line.split_once(" - ")?;
-        let mut kind = kind.split(' ');
-        let (name, options) = (kind.next()?, kind.nth(1).unwrap_or_default());
-        let fits = match controller {
-            "" => name == "cgroup2",
-            _ => name == "cgroup" && options.split(',').any(|option| option == controller),
-        };
-        fits.then(|| place.split(' ').nth(4).map(PathBuf::from)).flatten()
-    })
-}
-
-/// The folders of a group and of the groups above it, whose limits hold as well.
-fn upwards(mount: &Path, path: &str) -> Vec<PathBuf> {
-    let path = Path::new(path.trim_start_matches('/'));
-    path.ancestors().map(|above| mount.join(above)).filter(|folder| folder.is_dir()).take(16).collect()
 }
 
 fn quota_v2(text: &str) -> Option<f64> {
@@ -380,6 +333,7 @@ fn measure() -> u32 {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use linux::control_groups::group_mount;
 
     #[test]
     fn a_group_has_the_swap_that_its_limits_leave() {

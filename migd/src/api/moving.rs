@@ -238,7 +238,10 @@ pub fn why(daemon: &Daemon, caller: Caller, what: &str) -> Answered {
     let mut report = balancer::why(&state, pid);
     drop(state);
     // The balancer knows of these only once it has tried a move.
-    for blocker in migration::preflight::confinement::blockers(&[pid], daemon.config.guest_group.as_deref()) {
+    let family = checkpoint::inspect::tree::descendants(pid);
+    for blocker in
+        migration::preflight::confinement::blockers(&family, &crate::moves::prepare::node_groups(daemon))
+    {
         if !report.reason.contains(&blocker.what) {
             report.reason += &format!("; it cannot leave home: {}", blocker.what);
         }

@@ -37,7 +37,16 @@ fn start_host(
 ) -> io::Result<()> {
     let path = shepherds::host_socket(&daemon.config, token);
     let (cache, bytes) = (daemon.config.state_dir.join("files"), daemon.config.file_cache_bytes.to_string());
-    let more = ["--cache", &cache.to_string_lossy(), "--cache-bytes", &bytes];
+    let (cache, limited) = (cache.to_string_lossy(), super::quota::limited_group(&daemon.config));
+    let mut more = vec!["--cache", &cache, "--cache-bytes", &bytes, "--limited-group", &limited];
+    more.extend(
+        daemon
+            .config
+            .guest_group
+            .iter()
+            .filter_map(|group| Some(["--guest-group", group.to_str()?]))
+            .flatten(),
+    );
     let process = shepherds::start("host", &daemon.config, &more, &path, Some(session))?;
     let guest = Guest::arriving(announced.bytes, Some((announced.pid, announced.home)));
     daemon.lock().guests.add(token.to_string(), guest);

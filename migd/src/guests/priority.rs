@@ -13,7 +13,7 @@
 //!
 //! The daemon checks again and again that guests are still there, as others administer control groups too.
 
-use super::quota::{Quotas, enter};
+use super::quota::{Quotas, enter, limited_top};
 use crate::Daemon;
 use parking_lot::Mutex;
 use std::path::{Path, PathBuf};
@@ -89,6 +89,22 @@ impl Way {
     }
 
     fn place(&self, pids: &[i32], yields: bool) -> io::Result<()> {
+        let mut free = pids.to_vec();
+        if let Way::Group { usual, .. } | Way::Scope { usual, .. } = self {
+            // Guests with limits of their own keep their groups, which yield together.
+            for (pid, top) in pids.iter().filter_map(|&pid| Some((pid, limited_top(pid, usual)?))) {
+                free.retain(|other| *other != pid);
+                for above in Vec::from_iter(top.ancestors().skip(1))
+                    .iter()
+                    .rev()
+                    .map(|above| above.join("cgroup.subtree_control"))
+                {
+                    _ = above.exists().then(|| fs::write(above, "+cpu"));
+                }
+                fs::write(top.join("cpu.idle"), if yields { "1" } else { "0" })?;
+            }
+        }
+        let pids = &free;
         match self {
             Way::Group { behind, usual } => enter(if yields { behind } else { usual }, pids),
             Way::Scope { usual, .. } if !yields => enter(usual, pids),

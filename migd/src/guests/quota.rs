@@ -8,6 +8,8 @@ use std::collections::HashSet;
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
+const LIMITED: &str = "-limited";
+
 /// The guests of one job of the queue.
 #[derive(Debug)]
 pub struct ReservedJob {
@@ -70,6 +72,22 @@ impl Quotas {
     }
 }
 
+/// The name of the group in which the shepherds make one for each guest that has limits of its own.
+pub fn limited_group(config: &Config) -> String {
+    format!("{}{LIMITED}", config.job_group)
+}
+
+/// The folder of [`limited_group`], if a process is below it in the hierarchy of `group`.
+pub fn limited_top(pid: i32, group: &Path) -> Option<PathBuf> {
+    let [mounts, groups] = [("self", "mountinfo"), (&pid.to_string(), "cgroup")]
+        .map(|(pid, name)| linux::proc::text(pid, name).ok());
+    let (mounts, groups) = (mounts?, groups.filter(|groups| groups.contains(LIMITED))?);
+    let all =
+        ["", "cpu", "memory", "pids"].map(|name| linux::control_groups::folders(&mounts, &groups, name));
+    let same = all.into_iter().find(|folders| folders.last().is_some_and(|top| group.starts_with(top)))?;
+    same.into_iter().find(|folder| folder.to_string_lossy().ends_with(LIMITED))
+}
+
 /// Puts processes into a control group, unless they are there already: each one that enters holds up all processes that
 /// start or end meanwhile.
 pub fn enter(group: &Path, pids: &[i32]) -> io::Result<()> {
@@ -84,7 +102,10 @@ pub fn enter(group: &Path, pids: &[i32]) -> io::Result<()> {
     let procs = group.join("cgroup.procs");
     let members = fs::read_to_string(&procs)?;
     let members: HashSet<&str> = members.lines().collect();
-    for pid in pids.iter().filter(|pid| !members.contains(pid.to_string().as_str())) {
+    // A guest with limits of its own keeps its group, in which the node's limits hold too.
+    let is_outside =
+        |pid: &&i32| !members.contains(pid.to_string().as_str()) && limited_top(**pid, group).is_none();
+    for pid in pids.iter().filter(is_outside) {
         // A process that has just ended needs no place.
         if let Err(error) = fs::write(&procs, pid.to_string())
             && error.raw_os_error() != Some(nix::libc::ESRCH)

@@ -238,6 +238,7 @@ impl Jobs {
             last_freeze_ms: None,
             last_move_ms: None,
             elsewhere: Default::default(),
+            limits: Default::default(),
         };
         let mut process = Process::new(kept, &self.home, name_of(&self.users, uid), stat, command);
         process.program.expect(uid, &self.habits);

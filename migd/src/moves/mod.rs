@@ -22,7 +22,7 @@ mod home_events;
 pub mod home_shepherds;
 pub mod homes;
 mod limit;
-mod prepare;
+pub mod prepare;
 mod report;
 pub mod rescue;
 pub mod retreats;

@@ -7,8 +7,10 @@ use crate::guests::admission::{self, needs};
 use crate::{Daemon, shepherds};
 use api::{ApiError, Blocker, ErrorKind, error};
 use checkpoint::inspect::tree;
+use linux::control_groups::Limits;
 use migration::preflight::confinement;
-use migration::preflight::containers::holds_container;
+use migration::preflight::containers::{behind_restorers, holds_container};
+use migration::preflight::limits::{self, NodeGroups};
 use migration::preflight::{self, Look};
 use std::sync::Arc;
 use std::time::Duration;
@@ -60,12 +62,13 @@ pub async fn prepare(daemon: &Arc<Daemon>, wish: &Wish, what: &str) -> Result<(T
         }
     }
     if is_left_to_shepherd {
-        let blockers =
-            confinement::blockers(&tree::descendants(wish.pid), daemon.config.guest_group.as_deref());
+        let blockers = confinement::blockers(&tree::descendants(wish.pid), &node_groups(daemon));
         if !blockers.is_empty() {
             return Err(not_migratable(what, blockers));
         }
     }
+    let limits = limits_of(daemon, wish.pid, from == daemon.config.name)
+        .map_err(|one| not_migratable(what, vec![one]))?;
     let needs = needs::of(daemon, wish.pid).await;
     let needs = needs.map_err(|why| error(ErrorKind::Failed, what, why, "try again"))?;
     let (token, users): ([u8; 16], _) =
@@ -122,7 +125,31 @@ pub async fn prepare(daemon: &Arc<Daemon>, wish: &Wish, what: &str) -> Result<(T
         }
     };
     let (name, address) = (wish.to.clone(), address.to_string());
-    Ok((TargetNode { name, address, token: shepherds::hex(&token), users, strangers }, is_plain))
+    Ok((TargetNode { name, address, token: shepherds::hex(&token), users, strangers, limits }, is_plain))
+}
+
+pub fn node_groups(daemon: &Daemon) -> NodeGroups {
+    NodeGroups { guests: daemon.config.guest_group.clone(), queue: daemon.config.job_group.clone() }
+}
+
+/// The limits that a subtree takes along. They are noted when it leaves home, as it has to come back if they change.
+fn limits_of(daemon: &Daemon, pid: i32, is_at_home: bool) -> Result<Limits, Blocker> {
+    if !is_at_home {
+        let state = daemon.lock();
+        let root = state.jobs.get(pid).and_then(|process| process.place.root());
+        return Ok(state
+            .jobs
+            .get(root.unwrap_or(pid))
+            .map(|process| process.kept.limits)
+            .unwrap_or_default());
+    }
+    let pids = tree::descendants(behind_restorers(pid));
+    let limits = limits::of(&pids, &node_groups(daemon))
+        .map_err(|what| Blocker { kind: confinement::LIMIT.into(), what })?;
+    if let Some(process) = daemon.lock().jobs.get_mut(pid) {
+        process.kept.limits = limits;
+    }
+    Ok(limits)
 }
 
 /// The error of a move to this node, if the node says that it does not meet the needs of the process.
@@ -166,8 +193,8 @@ fn not_migratable(what: &str, blockers: Vec<Blocker>) -> ApiError {
 /// Finds the blockers of a process at home, and predicts the cost of a move. Nothing is stopped.
 pub async fn look(daemon: &Daemon, pid: i32, to: &str) -> Result<Look, ApiError> {
     let (name, relatives) = (to.to_string(), daemon.lock().jobs.relatives(pid));
-    let guest_group = daemon.config.guest_group.clone();
-    let explain = move || preflight::explain(pid, &name, &relatives, guest_group.as_deref());
+    let groups = node_groups(daemon);
+    let explain = move || preflight::explain(pid, &name, &relatives, &groups);
     let looked = tokio::task::spawn_blocking(explain).await;
     let what = format!("process {pid} could not be looked at");
     match looked {

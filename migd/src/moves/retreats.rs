@@ -2,7 +2,7 @@
 
 use super::{Cause, Wish, begin, limit_for};
 use crate::Daemon;
-use migration::preflight::confinement;
+use migration::preflight::{confinement, limits};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -68,7 +68,7 @@ pub fn retreat(daemon: &Arc<Daemon>, pid: i32) {
     });
 }
 
-/// Brings subtrees home whose deputies have got a restriction: a limit of their control group, or the label of a new program.
+/// Brings subtrees home whose deputies have got a restriction: another limit of their control group, or the label of a new program.
 pub async fn watch_confinement(daemon: Arc<Daemon>) {
     const LOOK_EVERY: Duration = Duration::from_secs(2);
     /// A way home may fail, as the job does not fit under its new limit.
@@ -83,11 +83,17 @@ pub async fn watch_confinement(daemon: Arc<Daemon>) {
         tried.retain(|_, at| at.elapsed() < TRY_EVERY);
         subtrees.retain(|first, _| !tried.contains_key(first));
         for (first, pids) in subtrees {
-            let group = daemon.config.guest_group.clone();
-            let found =
-                tokio::task::spawn_blocking(move || confinement::blockers(&pids, group.as_deref())).await;
-            if let Some(blocker) = found.unwrap_or_default().first() {
-                tracing::info!(pid = first, reason = blocker.what, "comes home");
+            let groups = super::prepare::node_groups(&daemon);
+            let taken_along = daemon.lock().jobs.get(first).map(|process| process.kept.limits);
+            let reason = move || match limits::of(&pids, &groups) {
+                Err(why) => Some(why),
+                Ok(now) if taken_along.is_some_and(|then| then != now) => {
+                    Some("the limits of its control group have changed".into())
+                }
+                Ok(_) => confinement::beside_limits(&pids).pop().map(|blocker| blocker.what),
+            };
+            if let Ok(Some(reason)) = tokio::task::spawn_blocking(reason).await {
+                tracing::info!(pid = first, reason, "comes home");
                 tried.insert(first, Instant::now());
                 retreat(&daemon, first);
             }

@@ -158,6 +158,9 @@ pub struct TargetNode {
     /// Those of them that have no account there.
     #[serde(default)]
     pub strangers: Vec<u32>,
+    /// The limits of the job's control groups, which have to hold there.
+    #[serde(default)]
+    pub limits: linux::control_groups::Limits,
 }
 
 /// An event that a home shepherd reports to the daemon.

@@ -29,7 +29,7 @@ use std::collections::BTreeSet;
 
 /// The version of everything that daemons and shepherds of two nodes say to each other. Each change of a message raises it.
 /// Nodes of different versions refuse each other.
-pub const VERSION: u32 = 63;
+pub const VERSION: u32 = 64;
 
 /// A message from the home shepherd to a host shepherd.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -150,6 +150,8 @@ pub struct Welcome {
     /// The settings of their sandbox, to which the host adds how far its clocks differ.
     pub setup: Setup,
     pub folders: Offer,
+    /// See [`crate::control::TargetNode`].
+    pub limits: linux::control_groups::Limits,
 }
 
 /// A message from a host shepherd to the home shepherd.

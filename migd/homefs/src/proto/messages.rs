@@ -181,6 +181,8 @@ pub enum Outcome {
     /// An fcntl(2) lease is in the way of an open. It may be the guest's own, which it gives up when it gets the signal. So the
     /// host has the call repeated, as after an interrupt.
     Busy,
+    /// The file is in a tmpfs, where its pages count against the job's limit of memory only if the job writes them at home.
+    InMemory,
 }
 
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]

@@ -68,6 +68,7 @@ use std::collections::HashSet;
 use std::io;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
 use std::path::PathBuf;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
@@ -98,6 +99,7 @@ pub(crate) struct Shared {
     mapped: mapped::Mapped,
     stand_ins: OnceLock<Arc<dyn StandIns>>,
     pub journal: Journaling,
+    keeps_tmpfs: AtomicBool,
 }
 
 /// Home's end of one job's file system, whichever host the job is on.
@@ -147,12 +149,18 @@ impl HomeView {
             mapped: Default::default(),
             stand_ins: OnceLock::new(),
             journal: Default::default(),
+            keeps_tmpfs: AtomicBool::new(false),
         });
         let (view, watched) = (Arc::new(HomeView { shared: Arc::clone(&shared) }), Arc::downgrade(&shared));
         let events = shared.leases.events(among);
         linux::threads::spawn("home-leases", move || attend(&watched, &events))?;
         linux::threads::spawn("home-poll", move || streams::run_poller(&shared))?;
         Ok(view)
+    }
+
+    /// Sets whether guests have to come home to write files in a tmpfs ([`proto::Outcome::InMemory`]).
+    pub fn keep_tmpfs_at_home(&self, keeps: bool) {
+        self.shared.keeps_tmpfs.store(keeps, Ordering::Relaxed);
     }
 
     /// Sets the deputy's process id. Requests are then made with the deputy's rights, and its place in its session decides about

@@ -192,7 +192,9 @@ impl Home {
             && self.job.view.as_ref().is_some_and(|view| view.set_deputy(pid).is_ok());
         let terminal =
             linux::pty::controlling(pid).map(String::into_bytes).zip(self.resources.terminal.handle);
-        if fits && welcome::welcome(self, terminal, false).and_then(|welcome| host.welcome(welcome)).is_ok() {
+        if fits
+            && welcome::welcome(self, node, terminal, false).and_then(|welcome| host.welcome(welcome)).is_ok()
+        {
             self.reuse.tell(&host);
             return Some(host);
         }

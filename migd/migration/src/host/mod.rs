@@ -65,6 +65,12 @@ pub struct HostArgs {
     /// Most bytes of these copies.
     #[arg(long, default_value_t = 0)]
     pub cache_bytes: u64,
+    /// The setting `guest_group`.
+    #[arg(long)]
+    pub guest_group: Option<PathBuf>,
+    /// The name of the control group in which guests with limits get their own.
+    #[arg(long, default_value = "mos-limited")]
+    pub limited_group: String,
     /// A folder of the setting `shared`.
     #[arg(long)]
     pub shared: Vec<PathBuf>,

@@ -2,6 +2,7 @@
 
 pub mod confinement;
 pub mod containers;
+pub mod limits;
 pub mod shareable;
 
 use crate::rights;
@@ -157,10 +158,10 @@ pub fn explain(
     pid: i32,
     to: &str,
     relatives: &[i32],
-    guest_group: Option<&std::path::Path>,
+    node: &limits::NodeGroups,
 ) -> Result<Look, InventoryError> {
     let pid = containers::behind_restorers(pid);
-    let (namespaces, look) = (Namespaces::of(pid), || look_at(pid, to, relatives, guest_group));
+    let (namespaces, look) = (Namespaces::of(pid), || look_at(pid, to, relatives, node));
     if namespaces.are_ours() {
         return look();
     }
@@ -169,15 +170,10 @@ pub fn explain(
     joined.flatten().map_err(|source| InventoryError::Io { pid, source })?
 }
 
-fn look_at(
-    pid: i32,
-    to: &str,
-    relatives: &[i32],
-    guest_group: Option<&std::path::Path>,
-) -> Result<Look, InventoryError> {
+fn look_at(pid: i32, to: &str, relatives: &[i32], node: &limits::NodeGroups) -> Result<Look, InventoryError> {
     let (found, mut blockers) = inspect(pid, relatives, false)?;
     let pids: Vec<i32> = found.iter().map(|(pid, _)| *pid).collect();
-    blockers.extend(confinement::blockers(&pids, guest_group));
+    blockers.extend(confinement::blockers(&pids, node));
     let mut connections = staying::of_internet(&tables_of(&found), relatives, false);
     let mut seen = BTreeSet::new();
     connections.retain(|one| seen.insert(one.ino));

@@ -7,6 +7,7 @@ use crate::time_for;
 use checkpoint::image::objects::ObjectKey;
 use checkpoint::image::{FileKind, FilesImage, OpenFile, ProcessImage};
 use homefs::HostView;
+use linux::control_groups::{self, LimitedGroup};
 use linux::proc::status::CredsImage;
 use linux::proc::status::Owner;
 use linux::{ptrace, wait};
@@ -48,6 +49,8 @@ pub enum SandboxError {
     /// guest-init cannot do what was asked for, with the reason.
     #[error("{0}")]
     Refused(String),
+    #[error("cannot change the members of the control group with the guests' limits")]
+    Group(#[source] io::Error),
     /// guest-init has ended.
     #[error("guest-init has ended")]
     Ended,
@@ -81,6 +84,8 @@ pub struct Sandbox {
     traced: Vec<i32>,
     /// Serves the files that are opened in the sandbox.
     view: Option<Arc<HostView>>,
+    /// Holds the guests, and no other process of the sandbox, to their limits.
+    group: LimitedGroup,
 }
 
 impl Sandbox {
@@ -108,6 +113,7 @@ impl Sandbox {
             ancestors: Vec::new(),
             traced: Vec::new(),
             view: None,
+            group: LimitedGroup::default(),
         })
     }
 
@@ -164,6 +170,11 @@ impl Sandbox {
     /// Sets the view that serves the sandbox's files. It is told when many are to be opened.
     pub fn set_view(&mut self, view: Arc<HostView>) {
         self.view = Some(view);
+    }
+
+    /// Sets the control group that each guest enters before it gets its memory.
+    pub fn set_group(&mut self, group: LimitedGroup) {
+        self.group = group;
     }
 
     /// Gives a command by which `such` files of these tables are opened.
@@ -235,6 +246,7 @@ impl Sandbox {
                 |&parent: &i32| children.entry(parent).or_insert_with(|| children_of(parent)).remove(&pid);
             let guest = parents.iter().rev().find_map(of);
             let guest = guest.ok_or(SandboxError::NoProcess(pid))?;
+            self.group.take(guest).map_err(SandboxError::Group)?;
             known.insert(pid, guest);
             self.guests.push(guest);
         }
@@ -341,6 +353,7 @@ impl Sandbox {
     /// do not find the process in `/proc`, and it is reaped when the sandbox ends.
     pub fn reaps(&mut self, pid: i32, inside: i32) -> Result<(), SandboxError> {
         self.traced.push(pid);
+        control_groups::uncount(pid).map_err(SandboxError::Group)?;
         self.command(&Command::Hide { pid: inside })
     }
 

@@ -49,6 +49,9 @@ pub struct Kept {
     /// CPU time that the process has used away, for `ulimit -t`.
     #[serde(default)]
     pub elsewhere: machine::cpu_limit::Elsewhere,
+    /// The limits of control groups with which the process has last left home.
+    #[serde(default)]
+    pub limits: linux::control_groups::Limits,
 }
 
 impl Kept {

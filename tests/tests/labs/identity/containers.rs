@@ -1,5 +1,6 @@
 //! Tests that jobs with namespaces of their own move: containers, and jobs that an ordinary user has restored.
 
+use linux::control_groups::{LimitedGroup, Limits};
 use serde_json::Value;
 use std::path::Path;
 use systest::lab::{Lab, Running, wait_until};
@@ -8,6 +9,7 @@ use systest::{setting, skip};
 const TENANT: &str = include_str!("../../../programs/identity/containers/tenant.py");
 const FILTERED: &str = include_str!("../../../programs/identity/containers/filtered.py");
 const FIRST: &str = include_str!("../../../programs/identity/containers/first.py");
+const LIMITED: &str = include_str!("../../../programs/identity/containers/limited.py");
 /// Makes `/srv/image`, the root of a container that gets this machine's `/usr`.
 const IMAGE: &str = "mkdir /srv/image; cd /srv/image; mkdir -p usr proc dev sys etc srv/w; mkdir -m 1777 tmp
     for name in bin lib lib64 sbin; do ln -s usr/$name $name; done; cp /etc/passwd /etc/group etc";
@@ -110,13 +112,82 @@ fn a_container_of_apptainer_moves() {
 fn a_container_of_podman_moves() {
     let lab = still_lab!(3);
     let podman = "podman --root /srv/pods --runroot /run/pods --runtime runc --cgroup-manager cgroupfs --events-backend none";
-    let run = format!("{podman} run --rm --network none --pids-limit=-1 -v /usr:/usr:ro");
+    // podman's own limits may be above those of this machine.
+    let run = format!("{podman} run --rm --ulimit host --network none -v /usr:/usr:ro");
     if lab.sh("node1", &format!("{IMAGE}; tar -c . | {podman} import - image && {run} image true")).status
         != 0
     {
         return skip("podman cannot run a container here");
     }
     moves_unchanged(&lab, &format!("mosrun -J box {run} -v /srv/w:/srv/w -w /srv/w image"));
+}
+
+fn enter(group: &LimitedGroup, running: &Running) {
+    // The script's process is a child of the program that has entered the node.
+    let children =
+        |pid: &i32| linux::proc::text(*pid, &format!("task/{pid}/children")).ok()?.trim().parse().ok();
+    group
+        .take(std::iter::successors(Some(running.pid()), children).last().expect("a process"))
+        .expect("it enters");
+}
+
+/// Starts `limited.py` in a group of its own. `None`: this machine makes no such group.
+fn start_limited(lab: &Lab, mebibytes: u64) -> Option<(Running, LimitedGroup)> {
+    let (memory, cpu) = (Some(mebibytes << 20), Some((50_000, 100_000)));
+    let limits = Limits { memory, high: None, swap: Some(0), cpu, tasks: Some(8) };
+    let Ok(group) = LimitedGroup::make(limits, None, &format!("moslab-{}@test", lab.name())) else {
+        skip("needs control groups for memory, CPU time and tasks");
+        return None;
+    };
+    let running = start(lab, "exec mosrun -J box", LIMITED);
+    enter(&group, &running);
+    Some((running, group))
+}
+
+#[test]
+fn limits_of_a_control_group_hold_wherever_the_job_is() {
+    let lab = still_lab!(3);
+    let Some((running, _group)) = start_limited(&lab, 100) else { return };
+    lab.sh("node2", "mosctl policy set guests_yield=true").ok();
+    // The ballast counts from the first move on.
+    assert_eq!(tour(&lab, running, 4), "7 0 -9 True\n".repeat(4));
+}
+
+#[test]
+fn a_job_at_its_limit_of_tasks_moves() {
+    let lab = still_lab!(3);
+    // Without room for a further task, the children get copies of their parent's pages.
+    let Some((running, _group)) = start_limited(&lab, 1000) else { return };
+    lab.migrate("box", "node2");
+    ["w/hold", "w/ask.1"].iter().for_each(|name| _ = lab.put(name, ""));
+    lab.await_file("w/full");
+    ["node1", "node3", "node2", "node1"].iter().for_each(|node| _ = lab.migrate("box", node));
+    lab.put("w/stop", "");
+    assert!(running.end().ok().starts_with("7 0 "));
+}
+
+#[test]
+fn a_job_whose_limits_would_not_hold_away_is_at_home() {
+    let lab = still_lab!(3);
+    let Some((running, group)) = start_limited(&lab, 100) else { return };
+    let refusal = || lab.sh("node1", "migrate job:box node2 2>&1").stdout;
+    lab.migrate("box", "node2");
+    let other = lab.start_job("other", "exec mosrun -J other sleep 1000");
+    enter(&group, &other);
+    lab.await_place("box", "node1");
+    assert!(refusal().contains("(sleep), which would stay"), "{}", refusal());
+    lab.sh("node1", "mosctl kill job:other").ok();
+    other.end();
+
+    lab.migrate("box", "node2");
+    ["w/fill", "w/ask.1"].iter().for_each(|name| _ = lab.put(name, ""));
+    lab.await_file("w/done.1");
+    lab.await_place("box", "node1");
+    // The kernel adds up its figures every two seconds.
+    lab.until("node1", "mosctl why job:box | grep '1024 KiB of shared memory and files in a tmpfs'");
+    assert!(refusal().contains("files in a tmpfs"), "{}", refusal());
+    lab.put("w/stop", "");
+    running.end().ok();
 }
 
 #[test]

@@ -5,7 +5,6 @@ use crate::steps::{await_step, expect_at, go_on, pass_at, tour};
 use std::collections::BTreeSet;
 use std::fs;
 use systest::lab::{Lab, Running, wait_for, wait_until};
-use systest::memory::Limit;
 use systest::skip;
 
 const AS_4321: &str = "setpriv --reuid 4321 --regid 4321 --clear-groups";
@@ -175,19 +174,6 @@ fn a_guest_has_the_release_and_the_cpu_numbers_of_home() {
     tour(&lab, &["node2"]);
     pass_at(&lab, "1", "node2");
     assert_eq!(job.end().ok(), "6.99.0-home 6.99.0-home\n{0} 0\n");
-}
-
-#[test]
-fn a_job_with_a_limit_of_its_own_stays_and_why_says_so() {
-    require_labs!();
-    let lab = lab();
-    let job = lab.start_job("away", "exec mosrun -J away -c sh -c 'while :; do :; done'");
-    let Some(limit) = Limit::of(job.pid().into(), 64 << 20) else {
-        return skip("needs control groups");
-    };
-    limit.add_tree(job.pid());
-    expect_refusal(&lab, "node2", "its control group has a limit");
-    assert!(lab.sh("node1", "mosctl why job:away").ok().contains("its control group has a limit"));
 }
 
 #[test]

@@ -46,7 +46,7 @@ fn a_job_gets_back_under_a_tight_limit_of_its_own() {
         start(&lab, "wait('0'); a = os.urandom(36 << 20); wait('1'); b = os.urandom(36 << 20); wait('2')");
     go_on(&lab, "0");
     await_step(&lab, "1");
-    // A job that has such a limit does not leave, so it gets it while it is away, and comes home for that.
+    // The job gets its limit while it is away, and comes home for that.
     let limit = || Limit::of(running.pid().into(), 64 << 20).inspect(|limit| limit.add_tree(running.pid()));
     lab.migrate("away", "node2");
     let Some(first) = limit() else { return skip(NO_GROUPS) };

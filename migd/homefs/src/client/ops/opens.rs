@@ -40,21 +40,31 @@ pub fn open(call: &Call<'_>) -> Answer<()> {
                 false => Vec::new(),
             };
             let pages = view.cache.pages(node);
-            ask(call, Hints { pages, wants_list: lacks_list, walks, ..Hints::default() })?
+            match ask(call, Hints { pages, wants_list: lacks_list, walks, ..Hints::default() })? {
+                Outcome::Opened(opened) => opened,
+                other => return not_opened(call, other),
+            }
         }
     };
     give(call, None, opened, opener, open)
 }
 
-fn ask(call: &Call<'_>, hints: Hints) -> Answer<Opened> {
+fn ask(call: &Call<'_>, hints: Hints) -> Answer<Outcome> {
     // The open of a FIFO depends on the ends that are open, and that of a program on its writers.
     order::await_earlier_closes(call);
     let received = match call.view.cache.is_stream(call.header.nodeid) {
         true => call.exchange_patiently(hints),
         false => call.exchange(hints),
     };
-    match received.result? {
-        Outcome::Opened(opened) => Ok(opened),
+    received.result
+}
+
+fn not_opened(call: &Call<'_>, outcome: Outcome) -> Answer<()> {
+    match outcome {
+        Outcome::InMemory => {
+            repeat::at_home(call, "a file in a tmpfs, which counts against its limit of memory");
+            Ok(())
+        }
         Outcome::Busy => Err(call.interrupt()),
         _ => Err(Errno::EIO),
     }
@@ -62,8 +72,10 @@ fn ask(call: &Call<'_>, hints: Hints) -> Answer<Opened> {
 
 /// Answers a CREATE or a TMPFILE.
 pub fn create(call: &Call<'_>) -> Answer<()> {
-    let Outcome::Created(entry, opened) = call.ask(Hints::default())? else { return Err(Errno::EIO) };
-    give(call, Some(entry), opened, None, call.request.arguments()?)
+    match call.ask(Hints::default())? {
+        Outcome::Created(entry, opened) => give(call, Some(entry), opened, None, call.request.arguments()?),
+        other => not_opened(call, other),
+    }
 }
 
 /// Gives the kernel an open file, with its entry if it is new.

@@ -1,6 +1,6 @@
 //! Files that are made as they are opened.
 
-use super::files::wanted;
+use super::files::{is_kept_at_home, wanted};
 use crate::proto::Outcome;
 use crate::proto::fuse::{Answer, CreateIn, Request};
 use crate::server::call::Call;
@@ -13,6 +13,9 @@ use std::os::fd::AsFd;
 /// Makes a CREATE or a TMPFILE.
 pub fn create(call: &mut Call<'_>, request: Request<'_>) -> Answer<Outcome> {
     let (folder, CreateIn { flags, mode, umask, .. }) = (call.node()?, request.arguments()?);
+    if is_kept_at_home(call, &folder)? {
+        return Ok(Outcome::InMemory);
+    }
     let (wanted, mode) = (wanted(flags), Mode::from_bits_truncate(mode & 0o7777));
     let flags = wanted | OFlag::from_bits_truncate(flags as i32) & OFlag::O_EXCL | OFlag::O_CLOEXEC;
     // Capabilities over the folder must not open a file that somebody has just put there.

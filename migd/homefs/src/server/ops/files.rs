@@ -18,10 +18,12 @@ use linux::file_lock::ReadLease;
 use linux::rights::assume_own;
 use nix::errno::Errno;
 use nix::fcntl::{FallocateFlags, FcntlArg, OFlag, fcntl};
+use nix::sys::statfs::{TMPFS_MAGIC, fstatfs};
 use nix::unistd::{AccessFlags, Whence};
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::os::unix::ffi::OsStrExt;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 /// Largest file whose contents come with its open, bytes.
@@ -35,6 +37,12 @@ pub fn wanted(flags: u32) -> OFlag {
     let syncs = OFlag::O_DSYNC | OFlag::O_SYNC;
     let passed = OFlag::O_ACCMODE | OFlag::O_APPEND | OFlag::O_NONBLOCK | OFlag::O_NOATIME | OFlag::O_TRUNC;
     OFlag::from_bits_truncate(flags as i32) & (passed | syncs)
+}
+
+/// Whether a guest may not write this file, or new files in this folder ([`Outcome::InMemory`]).
+pub fn is_kept_at_home(call: &Call<'_>, node: &Node) -> Answer<bool> {
+    Ok(call.shared.keeps_tmpfs.load(Ordering::Relaxed)
+        && fstatfs(node.fd()?)?.filesystem_type() == TMPFS_MAGIC)
 }
 
 pub fn open(call: &mut Call<'_>, open: OpenIn) -> Answer<Done> {
@@ -62,6 +70,9 @@ pub fn open(call: &mut Call<'_>, open: OpenIn) -> Answer<Done> {
     }
     if node.is_stream() {
         return streams::open(call, &node, flags);
+    }
+    if open.writes() && is_kept_at_home(call, &node)? {
+        return Ok(Done::Now(Outcome::InMemory));
     }
     // Each start of a program comes home, where it keeps writers away.
     let is_reusable = !open.writes() && !open.executes();

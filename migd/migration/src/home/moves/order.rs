@@ -24,12 +24,13 @@ pub fn order_move(
     home.moves.limit = Limit::new(id, limit, &home.moves.called_off);
     let started = Instant::now();
     home.resources.checkpoints.give_way();
-    if !matches!(home.job.place, Place::Home) || !params.manner.stop || home.job.has_checkpoints() {
+    // A checkpoint needs all of the memory on one node, and nobody else who follows it. So does a limit of a control group.
+    let is_whole = home.job.has_checkpoints() || target.as_ref().is_some_and(|node| !node.limits.is_empty());
+    if !matches!(home.job.place, Place::Home) || !params.manner.stop || is_whole {
         home.reuse.forgo();
     }
-    // A checkpoint needs all of the memory on one node, and nobody else who follows it.
     let plain = Manner { keep_ms: 0, post_copy: PostCopy::Never, ..params.manner };
-    let params = if home.job.has_checkpoints() { MoveParams { manner: plain, ..params } } else { params };
+    let params = if is_whole { MoveParams { manner: plain, ..params } } else { params };
     if let Place::Away(away) = &mut home.job.place {
         away.members.iter_mut().for_each(|member| member.pass_settings(&away.host));
     }

@@ -98,7 +98,7 @@ fn prepare_over(home: &mut Home, node: &TargetNode) -> Result<HostLink, MoveErro
         HostLink::connect(node, home.moves.connections, &home.moves.key, &view, home.job.inbox.sender())?;
     home.resources.each().for_each(|resource| resource.announce(&target));
     let terminal = home::open_terminal(&home.job, &view);
-    target.welcome(welcome::welcome(home, terminal, false)?)?;
+    target.welcome(welcome::welcome(home, node, terminal, false)?)?;
     target.notify(HomeMachine::of(home.job.first_pid(), node));
     Ok(target)
 }

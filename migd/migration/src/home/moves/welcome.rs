@@ -18,12 +18,13 @@ use wire::session::Welcome;
 /// Connects to the host, and tells it who comes.
 pub fn prepare_out(home: &mut Home, node: &TargetNode, keeps: bool) -> Result<HostLink, MoveError> {
     let view = make_view(home)?;
+    view.keep_tmpfs_at_home(node.limits.has_memory());
     let terminal = home::open_terminal(&home.job, &view);
     home.resources.terminal.handle = terminal.as_ref().map(|(_, handle)| *handle);
     home.moves.connections += 1;
     let host =
         HostLink::connect(node, home.moves.connections, &home.moves.key, &view, home.job.inbox.sender())?;
-    host.welcome(welcome(home, terminal, keeps)?)?;
+    host.welcome(welcome(home, node, terminal, keeps)?)?;
     home.reuse.begin(home.job.top.pid, &host);
     Ok(host)
 }
@@ -54,6 +55,7 @@ fn make_view(home: &mut Home) -> Result<std::sync::Arc<HomeView>, MoveError> {
 /// The first message to a host. `keeps_memory`: home retains the memory of the processes, until further notice.
 pub fn welcome(
     home: &mut Home,
+    node: &TargetNode,
     terminal: Option<(Vec<u8>, u64)>,
     keeps_memory: bool,
 ) -> Result<Welcome, MoveError> {
@@ -72,6 +74,7 @@ pub fn welcome(
         command: process::command_line(pid),
         clocks_ns: process::clocks_of_ns(pid),
         keeps_memory,
+        limits: node.limits,
         folders: home.resources.folders.offer(&home.job, &home.resources.checkpoints),
         setup: Setup {
             hostname,

@@ -32,6 +32,7 @@ use checkpoint::restore::{GUEST_CAPABILITIES, HomeVdso, RebuildOptions, reports}
 use checkpoint::tracee::{Tracee, TraceeError};
 use homefs::HostView;
 use homefs::client::DiskCache;
+use linux::control_groups::LimitedGroup;
 use linux::fd::pidfd_open;
 use linux::namespaces::UserMaps;
 use linux::proc;
@@ -91,6 +92,9 @@ pub fn prepare(host: &mut Host) -> anyhow::Result<()> {
     };
     host.arrival.clock_ahead_ns = offset(welcome.clocks_ns.0, here.0);
     sandbox.settle(&setup).context("making the guest's place")?;
+    let group =
+        LimitedGroup::make(welcome.limits, host.args.guest_group.as_deref(), &host.args.limited_group);
+    sandbox.set_group(group.context("giving it the limits of its control group")?);
     let (verdict, mounts) = host.shared.resources.folders.accept(&welcome.folders, &host.args.shared);
     if let Some(user) = welcome.folders.user.filter(|_| !mounts.is_empty()) {
         sandbox.mount_folders(&verdict.used, user, &mounts).context("mounting shared folders")?;

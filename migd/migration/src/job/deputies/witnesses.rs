@@ -238,6 +238,9 @@ impl Away {
         };
         self.members.insert(at, maker);
         let witness = made.ok_or(TraceeError::Died { tid: pid })??;
+        if let Err(error) = linux::control_groups::uncount(witness.pid()) {
+            tracing::warn!(pid, %error, "a witness counts against the job's limit of tasks");
+        }
         // A deputy that takes orphans hears of the witness' end.
         self.family.insert(witness.inner_pid());
         Ok(witness)
