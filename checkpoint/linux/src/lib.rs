@@ -22,7 +22,7 @@ pub use descriptors::{
 };
 pub use files::{
     dirents, file_handle, file_identity, file_lock, file_system, fuse_device, in_root, mounts, path_call,
-    private_fds, quota, stat_cache, xattr,
+    private_fds, quota, renumbering, stat_cache, stat_sites, xattr,
 };
 pub use memory::{
     huge_pages, pagemap_scan, process_vm, read_ahead, semaphore, shared_memory, soft_dirty, userfaultfd,

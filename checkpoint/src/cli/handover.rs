@@ -13,6 +13,7 @@ use crate::inspect::ties::is_installed;
 use crate::inspect::{self, Blocker, Rules};
 use crate::tracee::siginfo::signal_number;
 use linux::ptrace::peek_siginfo;
+use linux::renumbering::{Renumbered, Stamp};
 use std::collections::BTreeMap;
 use std::ffi::OsStr;
 use std::fs::{self, File};
@@ -217,4 +218,18 @@ pub fn fit_files(images: &mut [ProcessImage], scratch: &[PathBuf]) -> Result<(),
         }
     }
     Ok(())
+}
+
+/// The numbers here and before of the files that the processes use, and of those that have come along: `copied`.
+pub fn numbers(first: &ProcessImage, mut copied: Vec<Renumbered>) -> Vec<Renumbered> {
+    let marks = first.supplement.marks.iter().map(|mark| (path(&mark.path), mark.id));
+    let places = first.supplement.places.iter().map(|place| (path(&place.path), place.id));
+    let mut used = Vec::from_iter(places.chain(marks));
+    // The first file of a device decides about the number of that.
+    used.sort_by_key(|&(path, _)| is_installed(path) || path == "/");
+    copied.extend(used.into_iter().filter_map(|(path, id)| {
+        let here = linux::file_identity::of(path).ok()?;
+        Some(Renumbered { here: Stamp::timeless((here.dev, here.ino)), was: Stamp::timeless(id) })
+    }));
+    copied
 }

@@ -11,8 +11,9 @@
 //! | [`vdso_copy`] | leads the vDSO of another kernel to that of this one | where the old vDSO was | until the process is on its first kernel again |
 //! | [`exec_again`] | repeats the execve(2) of a child of vfork(2) | the entry of the new program | until that call |
 //! | [`linux::stat_cache::code`] | answers stat(2) of a guest from shared memory | a page near each call | for good |
+//! | [`linux::renumbering::code`] | shows files with the numbers that they had at an earlier home | a page near the C library | for good |
 //!
-//! The last one lies in `linux`, because its tests run it, which takes `unsafe` code.
+//! The last two lie in `linux`, because their tests run them, which takes `unsafe` code.
 
 pub mod cpu_clocks;
 pub mod cpu_usage;

@@ -40,7 +40,7 @@ pub use error::TraceeError;
 pub(crate) use freeze::await_program;
 pub(crate) use inject::set_call;
 pub use install::install_stubs;
-pub use patching::{cpu_clocks, cpu_usage, stat_cache};
+pub use patching::{cpu_clocks, cpu_usage, renumbering, stat_cache};
 pub(crate) use tasks::backoff;
 pub use tasks::same_cpu::SameCpu;
 

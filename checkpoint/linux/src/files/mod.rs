@@ -11,5 +11,7 @@ pub mod mounts;
 pub mod path_call;
 pub mod private_fds;
 pub mod quota;
+pub mod renumbering;
 pub mod stat_cache;
+pub mod stat_sites;
 pub mod xattr;

@@ -24,6 +24,7 @@ pub(super) mod create_children;
 pub(super) mod cross_process;
 mod groups;
 pub(crate) mod locks;
+mod numbers;
 pub mod reports;
 
 use super::descriptors::terminals;
@@ -33,6 +34,7 @@ use crate::image::stream::{Item, StreamReader};
 use crate::tracee::{Call, Tracee};
 use create_children::ForkPlan;
 use linux::ptrace::{self, Stop};
+use linux::renumbering::Renumbered;
 use linux::wait;
 use std::collections::BTreeMap;
 use std::io::Read;
@@ -204,7 +206,8 @@ impl<'a> Family<'a> {
     }
 
     /// Rebuilds the rest of all processes. They stand ready for their release, in the images' order.
-    pub fn finish(&mut self, hooks: &mut dyn Hooks) -> Result<(), RestoreError> {
+    /// `renumbered`: the files that they know by other numbers.
+    pub fn finish(&mut self, hooks: &mut dyn Hooks, renumbered: &[Renumbered]) -> Result<(), RestoreError> {
         reports::stop_again(self)?;
         for (who, image) in self.images.iter().enumerate().rev() {
             let options = self.options[usize::from(who > 0)];
@@ -215,13 +218,21 @@ impl<'a> Family<'a> {
         self.ready = std::mem::take(&mut self.members).into_iter().flatten().map(|one| one.tracee).collect();
         hooks.all_are_filled()?;
         cross_process::settle(self.images, &mut self.ready)?;
+        let led = numbers::keep(self.images, &mut self.ready, renumbered)?;
         // All calls restart before any stub is removed: processes that share a memory share the stub in it.
         let calls: Result<Vec<_>, _> =
             self.images.iter().zip(&mut self.ready).map(|(image, tracee)| go_on(tracee, image)).collect();
-        for (who, ((image, tracee), registers)) in
+        for (who, ((image, tracee), mut registers)) in
             self.images.iter().zip(&mut self.ready).zip(calls?).enumerate()
         {
             let options = self.options[usize::from(who > 0)];
+            if !registers.iter_mut().all(|(_, regs)| led[who].catch(regs)) {
+                let why = format!(
+                    "process {} stands in the middle of a stat(2): try again while it runs",
+                    image.pid
+                );
+                return Err(RestoreError::Unfit(why));
+            }
             // The other processes stand stopped already.
             let stop = options.stop && who == 0;
             seal(tracee, image, RebuildOptions { stop, ..options }, registers)?;

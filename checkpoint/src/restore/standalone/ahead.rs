@@ -6,7 +6,8 @@ use super::{Restored, Standalone};
 use crate::image::stream::StreamReader;
 use crate::image::{FilesImage, ProcessImage};
 use crate::restore::{RestoreError, shell, table};
-use crate::tracee::Tracee;
+use crate::tracee::{Tracee, cpu_usage};
+use linux::renumbering::Renumbered;
 use linux::time_namespace::{ForChildren, Offsets, clocks_ns};
 use nix::unistd::setsid;
 use std::collections::BTreeMap;
@@ -36,10 +37,12 @@ pub fn make_root(pid: i32, clocks: (u64, u64)) -> Result<Tasks, RestoreError> {
 }
 
 /// Like [`super::rebuild`], in the tasks that were made ahead as far as they fit. This program must have one thread again.
+/// `renumbered`: the files that the processes know by other numbers.
 pub fn rebuild<R: Read>(
     images: &mut [ProcessImage],
     stream: &mut StreamReader<R>,
     (mut tasks, prefills): Placed,
+    renumbered: &[Renumbered],
 ) -> Result<Restored, RestoreError> {
     let root = tasks.made()[0].0;
     if images.first().is_none_or(|first| (first.pid, first.sid) != (root, root)) {
@@ -48,5 +51,7 @@ pub fn rebuild<R: Read>(
     images.iter().try_for_each(crate::restore::check::check_image)?;
     tasks.fit(images)?;
     let how = Standalone { no_input: true, ..Standalone::default() };
-    super::rebuild_in(images, stream, (how, None), Some((tasks, prefills)))
+    let restored = super::rebuild_in(images, stream, (how, None), Some((tasks, prefills)), renumbered)?;
+    cpu_usage::go_on(restored.tracees.iter().zip(&*images));
+    Ok(restored)
 }

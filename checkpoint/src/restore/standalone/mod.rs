@@ -30,6 +30,7 @@ use crate::tracee::Tracee;
 use changes::Changes;
 use foreground::Foreground;
 use linux::proc::status::Status;
+use linux::renumbering::Renumbered;
 use linux::wait;
 use nix::errno::Errno;
 use nix::sys::prctl::{set_child_subreaper, set_pdeathsig};
@@ -88,7 +89,7 @@ pub fn rebuild<R: Read>(
     how: Standalone,
     copies: Option<&Copies>,
 ) -> Result<Restored, RestoreError> {
-    rebuild_in(images, stream, (how, copies), None)
+    rebuild_in(images, stream, (how, copies), None, &[])
 }
 
 fn rebuild_in<R: Read>(
@@ -96,6 +97,7 @@ fn rebuild_in<R: Read>(
     stream: &mut StreamReader<R>,
     (how, copies): (Standalone, Option<&Copies>),
     placed: Option<ahead::Placed>,
+    renumbered: &[Renumbered],
 ) -> Result<Restored, RestoreError> {
     check_family(images, &made_ahead(placed.as_ref()))?;
     crate::image::streams::Streams::of_table(&images[0].files).name_in(images);
@@ -108,7 +110,7 @@ fn rebuild_in<R: Read>(
     objects.check(images)?;
     // A process that loses its parent on the way becomes a child of this one, which waits for it (prctl(2)).
     set_child_subreaper(true).map_err(|errno| RestoreError::file("PR_SET_CHILD_SUBREAPER", errno))?;
-    rebuild_all(images, stream, how, objects, changes, placed).inspect_err(|_| reap_orphans())
+    rebuild_all(images, stream, how, objects, changes, placed, renumbered).inspect_err(|_| reap_orphans())
 }
 
 fn made_ahead(placed: Option<&ahead::Placed>) -> BTreeSet<i32> {
@@ -122,6 +124,7 @@ fn rebuild_all<R: Read>(
     objects: Objects,
     mut changes: Changes,
     placed: Option<ahead::Placed>,
+    renumbered: &[Renumbered],
 ) -> Result<Restored, RestoreError> {
     let files = Cleanup::default();
     changes.begin_anew(images, &files)?;
@@ -169,7 +172,7 @@ fn rebuild_all<R: Read>(
     };
     family.forget_parent_death()?;
     family.fill(stream, &mut here)?;
-    family.finish(&mut here)?;
+    family.finish(&mut here, renumbered)?;
     let tracees = family.into_tracees();
     cpu.release(images, &tracees);
     let put_back = here.put_back.iter().map(|path| String::from_utf8_lossy(path));

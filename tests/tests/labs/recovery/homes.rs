@@ -8,7 +8,7 @@ const COUNTER: &str = r#"sh -c 'first=$(cut -d" " -f4 /proc/self/stat)
     [ $first = $(cut -d" " -f4 /proc/self/stat) ] && exit 3'"#;
 
 /// A lab with a shared folder for everybody. `None`: its nodes have a file system that tells no watcher of changes.
-fn lab(nodes: u32) -> Option<Lab> {
+pub fn lab(nodes: u32) -> Option<Lab> {
     systest::can_run_labs().then_some(())?;
     let lab = Lab::still(nodes, &["--shared", "/data"]);
     lab.sh("node1", "chmod 777 /data").ok();
@@ -19,7 +19,7 @@ fn lab(nodes: u32) -> Option<Lab> {
     Some(lab)
 }
 
-fn as_user(lab: &Lab, node: &str, script: &str) -> Ran {
+pub fn as_user(lab: &Lab, node: &str, script: &str) -> Ran {
     lab.sh_as(&lab.user(), node, &format!("cd /data; {script}"))
 }
 

@@ -7,6 +7,7 @@ mod cuts;
 mod daily_commands;
 mod fault_matrix;
 mod faults;
+mod file_numbers;
 pub mod homes;
 mod instalments;
 mod rounds;

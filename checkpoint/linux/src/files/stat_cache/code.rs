@@ -1,36 +1,13 @@
-//! The code by which a process asks a stat cache. It lies in a page of its own, and the stat cache follows that page.
-//!
-//! A *site* is a place where the process says `mov eax, NUMBER; syscall` for a call of the stat(2) family. The `mov` is
-//! replaced by a jump to an entry in the page. The entry goes on behind the `syscall` if the stat cache has the answer, and else
-//! at the `syscall` itself. Like that instruction, it changes only `rax`, `rcx`, `r11`, and the flags.
-//!
-//! glibc's syscall(3) has a site too, whose `mov` loads the last argument. libuv, and so Node.js, calls statx(2) by it.
-//!
-//! ```text
-//! +0     MAGIC
-//! +16    the code that all sites share
-//! +1024  one entry for each site
-//! ```
+//! The code by which a process asks a stat cache. It lies in a page into which [sites](crate::stat_sites) are led, and the stat
+//! cache follows that page. The code goes on behind the site's `syscall` if the stat cache has the answer, and else at it.
 
 use super::{BUCKET_BITS, DEVICES, DIGESTS, MIX, MOUNT, TURN};
+use crate::stat_sites::{self, ENTRIES, PAGE};
 
-/// Length of the code's page.
-pub const PAGE: usize = 4096;
 /// The first bytes of the page. Other code needs another text: a process may come with the page of an older release.
 pub const MAGIC: &[u8; 16] = b"mos-stat-board1\0";
-/// Length of `mov eax, NUMBER; syscall`.
-pub const SITE_LEN: usize = 7;
-const ENTRIES: usize = 1024;
-const ENTRY_LEN: usize = 32;
-const JUMP: u8 = 0xe9;
-const JUMP_LEN: u64 = 5;
-/// `mov r9, [rsp + 8]`.
-const LAST_ARGUMENT: [u8; 5] = [0x4c, 0x8b, 0x4c, 0x24, 0x08];
-const CALLS: [i64; 5] =
-    [libc::SYS_stat, libc::SYS_fstat, libc::SYS_lstat, libc::SYS_newfstatat, libc::SYS_statx];
 
-// On entry, `eax` is the call's number, and `rcx` the address of the site's `syscall`. The frame has a `struct statx`, and
-// behind it the turn and the caller's registers.
+// The frame has a `struct statx`, and behind it the turn and the caller's registers.
 std::arch::global_asm!(
     ".pushsection .rodata.mos_stat_code, \"a\"",
     ".globl mos_stat_code",
@@ -209,52 +186,5 @@ unsafe extern "C" {
 
 /// A page without entries.
 pub fn new_page() -> [u8; PAGE] {
-    let mut page = [0; PAGE];
-    page[..ENTRIES].copy_from_slice(&SHARED);
-    page[..MAGIC.len()].copy_from_slice(MAGIC);
-    page
-}
-
-/// The bytes around a `syscall` instruction of a process.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Site {
-    /// The site is as its program has it, and has this `mov`.
-    Plain([u8; 5]),
-    /// The site jumps into the page at this address.
-    Led(u64),
-}
-
-impl Site {
-    /// Reads the site at the address `at`, from the byte before it on. `None`: it is no site.
-    pub fn read(at: u64, bytes: [u8; 1 + SITE_LEN]) -> Option<Site> {
-        let [before, operation, a, b, c, d, 0x0f, 0x05] = bytes else { return None };
-        let value = i32::from_le_bytes([a, b, c, d]);
-        let mov = [operation, a, b, c, d];
-        match operation {
-            JUMP => Some(Site::Led((at + JUMP_LEN).wrapping_add_signed(value.into()) & !(PAGE as u64 - 1))),
-            // With the prefix REX.B, the `mov` is to another register.
-            0xb8 if before & 0xf1 != 0x41 && CALLS.contains(&value.into()) => Some(Site::Plain(mov)),
-            _ => (mov == LAST_ARGUMENT).then_some(Site::Plain(mov)),
-        }
-    }
-}
-
-/// Adds an entry for a plain site to a page that lies at `at`. Returns the bytes with which the site is to begin. `None`: the
-/// page is full, or too far away.
-pub fn add_entry(page: &mut [u8; PAGE], at: u64, site: u64, mov: [u8; 5]) -> Option<[u8; JUMP_LEN as usize]> {
-    let offset = (ENTRIES..PAGE).step_by(ENTRY_LEN).find(|&offset| page[offset] == 0)?;
-    let entry = at + offset as u64;
-    let distance =
-        |from: u64, to: u64| i32::try_from(to.wrapping_sub(from) as i64).ok().map(i32::to_le_bytes);
-    let [a, b, c, d] = distance(site + JUMP_LEN, entry)?;
-    // lea rcx, [the site's syscall]
-    let mut code = [&mov[..], &[0x48, 0x8d, 0x0d], &distance(entry + 12, site + JUMP_LEN)?].concat();
-    if mov == LAST_ARGUMENT {
-        // cmp eax, statx; je +2; jmp rcx
-        code.extend([&[0x3d][..], &(libc::SYS_statx as u32).to_le_bytes(), &[0x74, 2, 0xff, 0xe1]].concat());
-    }
-    code.push(JUMP);
-    code.extend(distance(entry + code.len() as u64 + 4, at + MAGIC.len() as u64)?);
-    page[offset..][..code.len()].copy_from_slice(&code);
-    Some([JUMP, a, b, c, d])
+    stat_sites::new_page(MAGIC, &SHARED)
 }

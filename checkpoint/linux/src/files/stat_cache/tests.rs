@@ -1,7 +1,8 @@
 //! Runs the code in this process. A folder of this machine stands for the mount, and its files are said to lie elsewhere.
 
-use super::code::{self, PAGE, Site};
 use super::*;
+use crate::stat_sites::testing::Calls;
+use crate::stat_sites::{self, PAGE, Site};
 use std::ffi::CString;
 use std::fs::File;
 use std::os::fd::AsRawFd;
@@ -9,14 +10,12 @@ use std::os::unix::fs::MetadataExt;
 
 const ELSEWHERE: (u32, u32) = (259, 70_000);
 const CWD: u64 = libc::AT_FDCWD as u64;
-/// A function that makes a call with the five arguments that it gets: `mov r10, rcx`, a site, and `ret`.
-type Call = extern "C" fn(u64, u64, u64, u64, u64) -> i64;
 
 /// Three files in a folder, and functions that ask a stat cache about them.
 struct Fixture {
     folder: tempfile::TempDir,
     stat_cache: StatCache,
-    calls: Vec<(i64, Call)>,
+    calls: Calls,
 }
 
 impl Fixture {
@@ -26,43 +25,13 @@ impl Fixture {
         std::os::unix::fs::symlink("file", folder.path().join("link")).expect("linked");
         let stat_cache = StatCache::new(folder.path().join("file").metadata().expect("there").dev())
             .expect("a stat cache");
-        let (rights, private) = (libc::PROT_READ | libc::PROT_WRITE | libc::PROT_EXEC, libc::MAP_PRIVATE);
-        // SAFETY: new memory, which is never unmapped: a page of sites, the code's page, and the stat cache over the rest.
-        let (pages, at) = unsafe {
-            let at = libc::mmap(
-                std::ptr::null_mut(),
-                2 * PAGE + LEN,
-                rights,
-                private | libc::MAP_ANONYMOUS,
-                -1,
-                0,
-            );
-            assert_ne!(at, libc::MAP_FAILED);
-            let (flags, fd) = (libc::MAP_SHARED | libc::MAP_FIXED, stat_cache.as_fd().as_raw_fd());
-            assert_ne!(
-                libc::mmap(at.byte_add(2 * PAGE), LEN, libc::PROT_READ, flags, fd, 0),
-                libc::MAP_FAILED
-            );
-            (&mut *at.cast::<[[u8; PAGE]; 2]>(), at as u64)
-        };
-        let [sites, page] = pages;
-        *page = code::new_page();
-        let numbers =
-            [libc::SYS_stat, libc::SYS_lstat, libc::SYS_fstat, libc::SYS_newfstatat, libc::SYS_statx];
-        let make = |(index, number): (usize, i64)| {
-            let (function, site) = (&mut sites[16 * index..][..11], at + 16 * index as u64 + 3);
-            let [a, b, ..] = number.to_le_bytes();
-            function.copy_from_slice(&[0x49, 0x89, 0xca, 0xb8, a, b, 0, 0, 0x0f, 0x05, 0xc3]);
-            let read = |function: &[u8]| Site::read(site, function[2..10].try_into().expect("eight bytes"));
-            let mov = [0xb8, a, b, 0, 0];
-            assert_eq!(read(function), Some(Site::Plain(mov)));
-            function[3..8]
-                .copy_from_slice(&code::add_entry(page, at + PAGE as u64, site, mov).expect("room"));
-            assert_eq!(read(function), Some(Site::Led(at + PAGE as u64)));
-            // SAFETY: the bytes are a function of this type.
-            (number, unsafe { std::mem::transmute::<*const u8, Call>(function.as_ptr()) })
-        };
-        Fixture { calls: numbers.into_iter().enumerate().map(make).collect(), folder, stat_cache }
+        let calls = Calls::new(code::new_page(), LEN);
+        let (at, fd) = (calls.page as usize + PAGE, stat_cache.as_fd().as_raw_fd());
+        // SAFETY: the stat cache takes the place of zeros that only the code reads.
+        let mapped =
+            unsafe { libc::mmap(at as _, LEN, libc::PROT_READ, libc::MAP_SHARED | libc::MAP_FIXED, fd, 0) };
+        assert_ne!(mapped, libc::MAP_FAILED);
+        Fixture { folder, stat_cache, calls }
     }
 
     fn path(&self, name: &str) -> CString {
@@ -75,15 +44,11 @@ impl Fixture {
         StatEntry::new(&Attributes::from(&found), ELSEWHERE, found.stx_ino).expect("an ordinary number")
     }
 
-    fn call(&self, number: i64, [a, b, c, d, e]: [u64; 5]) -> i64 {
-        self.calls.iter().find(|(of, _)| *of == number).expect("made").1(a, b, c, d, e)
-    }
-
     /// Whether the stat cache has answered a call whose buffer is this argument. The answer must be the kernel's otherwise.
     fn answers(&self, number: i64, mut arguments: [u64; 5], buffer: usize) -> bool {
         let (mut ours, mut kernels) = ([0xaa_u8; 264], [0xaa_u8; 264]);
         arguments[buffer] = ours.as_mut_ptr() as u64;
-        assert_eq!(self.call(number, arguments), 0);
+        assert_eq!(self.calls.call(number, arguments), 0);
         arguments[buffer] = kernels.as_mut_ptr() as u64;
         let [a, b, c, d, e] = arguments;
         // SAFETY: the paths are those of the caller, and the buffer is long enough for each of the calls.
@@ -166,7 +131,7 @@ fn errors_are_the_kernels() {
         (libc::SYS_fstat, [CWD, good, 0, 0, 0], libc::EBADF),
         (libc::SYS_newfstatat, [CWD, file, good, 1, 0], libc::EINVAL),
     ] {
-        assert_eq!(bench.call(number, arguments), -i64::from(error), "{number} {arguments:?}");
+        assert_eq!(bench.calls.call(number, arguments), -i64::from(error), "{number} {arguments:?}");
     }
 }
 
@@ -196,5 +161,8 @@ fn a_site_is_a_mov_to_eax_before_a_call_of_the_family() {
         [site(0xca, 4), site(0x41, 4), site(0xca, 3)],
         [Some(Site::Plain([0xb8, 4, 0, 0, 0])), None, None]
     );
-    assert_eq!(code::add_entry(&mut code::new_page(), 0x7f00_0000_0000, 0x40_0000, [0xb8, 4, 0, 0, 0]), None);
+    assert_eq!(
+        stat_sites::add_entry(&mut code::new_page(), 0x7f00_0000_0000, 0x40_0000, [0xb8, 4, 0, 0, 0]),
+        None
+    );
 }

@@ -7,7 +7,7 @@ use crate::transfer::commit::offer::{NewAction, NewEvent, NewHome};
 use crate::transfer::target::arrivals::{Arrival, Arrivals};
 use crate::transfer::target::{Act, Ahead, Tasks};
 use anyhow::{Context, bail, ensure};
-use checkpoint::cli::handover::fit_files;
+use checkpoint::cli::handover::{fit_files, numbers};
 use checkpoint::image::Vma;
 use checkpoint::image::stream::StreamReader;
 use checkpoint::restore::standalone::Restored;
@@ -83,13 +83,14 @@ impl Receiver {
         link.close();
         inbound.end("the rounds are over");
 
-        scratch::receive(&self.terms.scratch, &mut self.control)?;
+        let copied = scratch::receive(&self.terms.scratch, &mut self.control)?;
         let mut stream = StreamReader::new(&mut self.control).context("receiving the image")?;
         let mut images = stream.states().context("receiving the states")?;
         fit_files(&mut images, &self.terms.scratch).map_err(anyhow::Error::msg)?;
         let prefills = family.iter().filter_map(|one| Some((one.pid, memory.take(one.pid)?))).collect();
         await_one_thread()?;
-        let restored = rebuild(&mut images, &mut stream, (tasks.0, prefills))?;
+        let renumbered = numbers(&images[0], copied);
+        let restored = rebuild(&mut images, &mut stream, (tasks.0, prefills), &renumbered)?;
         // The clocks here are behind by the time that the opening has taken.
         machine::process::await_clock(images[0].misc.clocks_ns.0, || {
             clocks_ns().0.saturating_add_signed(ahead_ns)

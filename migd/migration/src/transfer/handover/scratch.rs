@@ -3,6 +3,7 @@
 
 use super::{hear, tell};
 use anyhow::{Context, bail, ensure};
+use linux::renumbering::{Renumbered, Stamp};
 use linux::xattr;
 use nix::fcntl::AT_FDCWD;
 use nix::sys::stat::{Mode, UtimensatFlags, utimensat};
@@ -28,6 +29,7 @@ struct Entry {
     /// The times of the last access and change: seconds and ns.
     times: [(i64, i64); 2],
     attributes: Vec<(CString, Vec<u8>)>,
+    stamp: Stamp,
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -76,7 +78,8 @@ fn send_one(
     }
     let times = [(found.atime(), found.atime_nsec()), (found.mtime(), found.mtime_nsec())];
     let attributes = if found.is_symlink() { Vec::new() } else { attributes(path)? };
-    let entry = Entry { path: path.into(), kind, mode: found.mode(), times, attributes };
+    let entry =
+        Entry { path: path.into(), kind, mode: found.mode(), times, attributes, stamp: Stamp::from(&found) };
     tell(out, &Some(&entry))?;
     if let (Kind::File(_, ranges), Some(file)) = (&entry.kind, &mut file) {
         for &(start, end) in ranges {
@@ -114,8 +117,8 @@ fn attributes(path: &Path) -> io::Result<Vec<(CString, Vec<u8>)>> {
     names.filter(|name| !name.is_empty() && !name.starts_with(b"security.")).map(with_value).collect()
 }
 
-/// Makes what [`send`] has sent. None of it may exist.
-pub fn receive(tops: &[PathBuf], from: &mut impl Read) -> anyhow::Result<()> {
+/// Makes what [`send`] has sent. None of it may exist. Returns the numbers of each original and its copy.
+pub fn receive(tops: &[PathBuf], from: &mut impl Read) -> anyhow::Result<Vec<Renumbered>> {
     let mut made = Vec::new();
     let failed = |entry: &Entry| format!("its file {} cannot be made", entry.path.display());
     while let Some(entry) = hear::<Option<Entry>>(from).context("receiving its files")? {
@@ -126,7 +129,12 @@ pub fn receive(tops: &[PathBuf], from: &mut impl Read) -> anyhow::Result<()> {
         made.push(entry);
     }
     // A folder gets its mode and its times when it has its entries.
-    made.iter().rev().try_for_each(|entry| complete(entry).with_context(|| failed(entry)))
+    made.iter().rev().try_for_each(|entry| complete(entry).with_context(|| failed(entry)))?;
+    let numbers = |entry: &Entry| {
+        let copy = fs::symlink_metadata(&entry.path).with_context(|| failed(entry))?;
+        Ok(Renumbered { here: Stamp::from(&copy), was: entry.stamp })
+    };
+    made.iter().map(numbers).collect()
 }
 
 fn make(path: &Path, kind: &Kind, from: &mut impl Read) -> io::Result<()> {
@@ -146,7 +154,7 @@ fn make(path: &Path, kind: &Kind, from: &mut impl Read) -> io::Result<()> {
     }
 }
 
-fn complete(Entry { path, kind, mode, times, attributes }: &Entry) -> io::Result<()> {
+fn complete(Entry { path, kind, mode, times, attributes, .. }: &Entry) -> io::Result<()> {
     let name = CString::new(path.as_bytes())?;
     if !matches!(kind, Kind::Symlink(_) | Kind::SameAs(_)) {
         attributes.iter().try_for_each(|(key, value)| xattr::set(&name, key, value, 0))?;

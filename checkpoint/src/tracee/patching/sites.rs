@@ -13,7 +13,7 @@ pub const ZEROS: i32 = libc::MAP_PRIVATE | libc::MAP_ANONYMOUS;
 /// Lowest address for a mapping (`vm.mmap_min_addr`).
 const LOWEST: u64 = 0x1_0000;
 
-fn is_code(vma: &Vma) -> bool {
+pub fn is_code(vma: &Vma) -> bool {
     vma.prot == (libc::PROT_READ | libc::PROT_EXEC) as u32
 }
 
@@ -64,7 +64,7 @@ pub fn map(
     fd: i32,
 ) -> Result<u64, TraceeError> {
     let arguments = [at, len, prot as u64, flags as u64, fd as u64, 0];
-    tracee.must(0, "mapping a stat cache", libc::SYS_mmap, arguments).map(|at| at as u64)
+    tracee.must(0, "mapping memory for stat(2)", libc::SYS_mmap, arguments).map(|at| at as u64)
 }
 
 /// Whether a process has mapped a memfd with this name.

@@ -2,15 +2,14 @@
 //!
 //! Where the stat cache was, the process has zeros, which lead each call straight to the kernel. So an image needs to know nothing of stat caches.
 
-mod sites;
-
-use self::sites::{REACH, ZEROS, map};
+use super::sites::{self, REACH, ZEROS, map};
 use crate::image::Vma;
 use crate::tracee::{Tracee, TraceeError, fds};
 use linux::mapping::PAGE;
 use linux::proc::maps;
-use linux::stat_cache::code::{self, MAGIC, SITE_LEN, Site};
+use linux::stat_cache::code::{self, MAGIC};
 use linux::stat_cache::{self, StatCache};
+use linux::stat_sites::{self, SITE_LEN, Site};
 use std::os::fd::AsFd;
 
 const CACHE_LEN: u64 = stat_cache::LEN as u64;
@@ -27,7 +26,7 @@ pub fn give(tracee: &mut Tracee, behind: u64, stat_cache: &StatCache) -> Result<
     }
     let mut bytes = [0; 1 + SITE_LEN];
     tracee.read_mem(site - 1, &mut bytes)?;
-    let pages = sites::pages(tracee, &vmas, MAGIC, BEHIND);
+    let pages = pages(tracee, &vmas);
     let page = match Site::read(site, bytes) {
         Some(Site::Led(page)) => pages.contains(&page).then_some(page),
         Some(Site::Plain(mov)) => {
@@ -51,10 +50,25 @@ pub fn has(pid: i32) -> bool {
 
 /// Puts zeros in the place of the process' stat caches. The process needs a stub.
 pub fn take(tracee: &mut Tracee) -> Result<(), TraceeError> {
-    for page in sites::pages(tracee, &maps::parse(&tracee.maps_as_told()?), MAGIC, BEHIND) {
+    for page in pages(tracee, &maps::parse(&tracee.maps_as_told()?)) {
         map(tracee, (page + PAGE, CACHE_LEN), libc::PROT_READ, ZEROS | libc::MAP_FIXED, -1)?;
     }
     Ok(())
+}
+
+/// The addresses of the pages with the code.
+pub(super) fn pages(tracee: &Tracee, vmas: &[Vma]) -> Vec<u64> {
+    sites::pages(tracee, vmas, MAGIC, BEHIND)
+}
+
+/// The sites that are led to a stat cache, each with its `mov`.
+pub(super) fn led(tracee: &Tracee, vmas: &[Vma]) -> Result<Vec<(u64, [u8; 5])>, TraceeError> {
+    let (mut all, mut page) = (Vec::new(), code::new_page());
+    for at in pages(tracee, vmas) {
+        tracee.read_mem(at, &mut page)?;
+        all.extend(stat_sites::led_into(&page, at));
+    }
+    Ok(all)
 }
 
 /// Leads a site into the page `near`, or into a new one. Returns the page.
@@ -70,7 +84,7 @@ fn lead(
         None => sites::add_page(tracee, vmas, site, BEHIND)?,
     };
     let Some(at) = at else { return Ok(None) };
-    let Some(jump) = code::add_entry(&mut page, at, site, mov) else { return Ok(None) };
+    let Some(jump) = stat_sites::add_entry(&mut page, at, site, mov) else { return Ok(None) };
     tracee.write_mem(at, &page)?;
     // One instruction replaces one, so no thread stands inside it.
     tracee.write_mem(site, &jump).map(|()| Some(at))
