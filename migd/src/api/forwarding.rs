@@ -4,6 +4,7 @@ use super::{cluster_view, signals};
 use crate::Daemon;
 use crate::cluster::names;
 use crate::cluster::relay::{self, RelayError, RelayRequest};
+use crate::jobs::lookup;
 use crate::node::users::Caller;
 use api::{ApiError, ErrorKind, Request, Response, error};
 use std::collections::BTreeSet;
@@ -48,8 +49,10 @@ pub async fn home_of_job(
         _ => return Ok(None),
     };
     let is_here = |name: &str| {
-        let jobs = &daemon.lock().jobs;
-        jobs.members(name).into_iter().any(|pid| caller.is_root() || jobs.owner_of(pid) == Some(caller.uid))
+        let is_own = |pid: &i32| caller.is_root() || daemon.lock().jobs.owner_of(*pid) == Some(caller.uid);
+        let members = daemon.lock().jobs.members(name);
+        // An earlier job of that name may have ended since the last look at `/proc`.
+        members.into_iter().filter(is_own).any(|pid| lookup::living(daemon, pid).is_some())
     };
     // A request that has come from another node goes no further.
     let name = what
