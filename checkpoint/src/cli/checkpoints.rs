@@ -44,6 +44,8 @@ struct Report {
     /// Length of all its parts, and of the one that it has added.
     bytes: u64,
     own_bytes: u64,
+    /// The job's own temporary folder, if the checkpoint has a copy of it.
+    scratch: Option<PathBuf>,
     error: Option<String>,
 }
 
@@ -112,6 +114,7 @@ fn carry_out(verb: Verb, path: &Path) -> Report {
         own_bytes: manifest.parts.last().map_or(0, |part| part.bytes),
         job: manifest.job,
         node: manifest.node,
+        scratch: manifest.scratch,
         error,
     }
 }

@@ -8,6 +8,7 @@ use crate::image::stream::{Item, StreamReader};
 use crate::restore::changes::Changes;
 use crate::series::copies::Copies;
 use crate::series::journal::{Review, Running, Writer};
+use crate::series::scratch::{Saved, unmark};
 use crate::series::store::Checkpoint;
 use std::ffi::OsStr;
 use std::fs::{self, Permissions};
@@ -70,6 +71,12 @@ pub fn verify(checkpoint: &Checkpoint, mut images: Vec<ProcessImage>) -> Result<
     let review = review(checkpoint, &images, Running::Ignore)?;
     check(checkpoint, &review, true)?;
     review.amend(&mut images, true);
+    if let Some(name) = checkpoint.manifest.scratch_name() {
+        let saved = Saved::open(&checkpoint.folder.join(name));
+        let saved =
+            saved.map_err(|error| refusal(checkpoint, vec![error.to_string()], "take another checkpoint"))?;
+        unmark(&mut images, &saved.tops);
+    }
     match Changes::check(&images, &Copies::of(&checkpoint.path())) {
         Err(error) if !review.is_live() => Err(refusal(checkpoint, vec![error.to_string()], GO_ON)),
         _ => Ok(()),

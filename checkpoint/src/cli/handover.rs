@@ -6,20 +6,21 @@ use super::interrupt::{Held, Interrupt};
 use super::{FAILED, Failure, NOT_MIGRATABLE, away, dump, own_pids, programs, worker};
 use crate::dump::objects::{self, Object};
 use crate::dump::tree::{self, FrozenTree};
+use crate::image::ProcessImage;
 use crate::image::stream::Compress;
-use crate::image::{Backing, ProcessImage};
 use crate::inspect::marks::{self, Change};
 use crate::inspect::ties::is_installed;
 use crate::inspect::{self, Blocker, Rules};
+use crate::restore::standalone::Numbers;
+use crate::series::scratch;
 use crate::tracee::siginfo::signal_number;
 use linux::ptrace::peek_siginfo;
 use linux::renumbering::{Renumbered, Stamp};
 use std::collections::BTreeMap;
 use std::ffi::OsStr;
-use std::fs::{self, File};
+use std::fs::File;
 use std::io::{Read, Write};
 use std::os::unix::ffi::OsStrExt;
-use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
@@ -139,8 +140,8 @@ impl Departing {
             return Ok(Err(unreachable));
         }
         crate::dump::marks::add(&pids, &mut images);
+        scratch::unmark(&mut images, scratch);
         let marks = &mut images[0].supplement.marks;
-        marks.retain(|mark| !scratch.iter().any(|own| path(&mark.path).starts_with(own)));
         // Another machine can tell by these that it has equal files.
         marks.iter_mut().filter(|mark| is_installed(path(&mark.path))).for_each(marks::complete);
         Ok(Ok(Departing { tree, images, maps, since, objects }))
@@ -193,6 +194,7 @@ impl Departing {
 /// Fails unless this machine has the files of the processes as their own has them. The images then name this machine's files.
 /// `scratch`: those that have come along.
 pub fn fit_files(images: &mut [ProcessImage], scratch: &[PathBuf]) -> Result<(), String> {
+    scratch::adopt(images, scratch)?;
     let first = &images[0].supplement;
     // An open has NFS ask its server for what it has cached (nfs(5), "Close-to-open cache consistency").
     first.places.iter().for_each(|place| drop(File::open(path(&place.path))));
@@ -208,20 +210,11 @@ pub fn fit_files(images: &mut [ProcessImage], scratch: &[PathBuf]) -> Result<(),
         }
     }
     programs::find(None, images);
-    for vma in images.iter_mut().flat_map(|image| &mut image.mm.vmas) {
-        if let Backing::File(file) = &mut vma.backing
-            && !file.deleted
-            && scratch.iter().any(|own| path(&file.path).starts_with(own))
-            && let Ok(found) = fs::metadata(path(&file.path))
-        {
-            (file.dev, file.ino) = (found.dev(), found.ino());
-        }
-    }
     Ok(())
 }
 
 /// The numbers here and before of the files that the processes use, and of those that have come along: `copied`.
-pub fn numbers(first: &ProcessImage, mut copied: Vec<Renumbered>) -> Vec<Renumbered> {
+pub fn numbers(first: &ProcessImage, mut copied: Vec<Renumbered>) -> Numbers {
     let marks = first.supplement.marks.iter().map(|mark| (path(&mark.path), mark.id));
     let places = first.supplement.places.iter().map(|place| (path(&place.path), place.id));
     let mut used = Vec::from_iter(places.chain(marks));
@@ -231,5 +224,5 @@ pub fn numbers(first: &ProcessImage, mut copied: Vec<Renumbered>) -> Vec<Renumbe
         let here = linux::file_identity::of(path).ok()?;
         Some(Renumbered { here: Stamp::timeless((here.dev, here.ino)), was: Stamp::timeless(id) })
     }));
-    copied
+    Numbers { binding: copied.len(), files: copied }
 }

@@ -19,6 +19,7 @@ mod programs;
 mod recover;
 mod restore;
 mod run;
+mod scratch;
 mod verify;
 mod view;
 mod worker;
@@ -60,6 +61,9 @@ enum Verb {
         /// Its first process
         pid: i32,
     },
+    /// Add a copy of their scratch to the image of processes that have ended, for the queue
+    #[command(hide = true)]
+    KeepScratch(scratch::KeepArguments),
     /// Keep the connections of a process that was saved (started by dump --tcp-keep)
     #[command(name = holder::VERB, hide = true)]
     Hold {
@@ -77,6 +81,7 @@ pub fn main(carrier: &handover::Carrier) -> ExitCode {
         Verb::Dump(arguments) => dump::run(&arguments),
         Verb::Restore(arguments) => restore::run(&arguments, carrier),
         Verb::HandOver { pid } => handover::hand_over(pid, carrier),
+        Verb::KeepScratch(arguments) => scratch::keep(&arguments).map(|()| ExitCode::SUCCESS),
         Verb::Run(arguments) => run::run(&arguments),
         Verb::Recover(arguments) => recover::run(&arguments).map(|()| ExitCode::SUCCESS),
         Verb::Inspect(arguments) => inspect::run(&arguments).map(|()| ExitCode::SUCCESS),

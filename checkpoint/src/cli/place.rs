@@ -22,6 +22,9 @@ pub const FILE: &str = "process.img";
 /// Marks an image as restored: a file beside it.
 const RESTORED: &str = "restored";
 
+/// The copy of the processes' scratch, if they have one: a file beside the image.
+pub const SCRATCH: &str = "process.scratch";
+
 /// Whether an image has been restored before.
 pub fn was_restored(location: &Location) -> bool {
     matches!(location, Location::Directory(path) if path.join(RESTORED).exists())
@@ -46,7 +49,7 @@ pub fn unmark_restored(location: &Location) {
 
 /// Removes an image with the programs that were kept for it, and its directory if nothing else is there.
 pub fn remove(directory: &Path) {
-    for name in [FILE, RESTORED] {
+    for name in [FILE, RESTORED, SCRATCH] {
         let _ = fs::remove_file(directory.join(name));
     }
     super::programs::forget(directory);
@@ -145,6 +148,7 @@ impl Sink {
                 if let Some(other) = other {
                     keep(&directory.join(FILE), &other.kept)?;
                 }
+                let _ = fs::remove_file(directory.join(SCRATCH));
                 fs::rename(&temporary.path, directory.join(FILE))?;
                 temporary.kept = true;
                 let _ = fs::remove_file(directory.join(RESTORED));

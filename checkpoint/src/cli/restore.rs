@@ -4,7 +4,10 @@ use super::child::wait_for;
 use super::handover::{self, Carrier};
 use super::interrupt::Held;
 use super::own_pids::{self, Outside};
-use super::{FAILED, Failure, Location, NOT_MIGRATABLE, REFUSED, files, json, line, place, programs};
+use super::scratch::Trial;
+use super::{
+    FAILED, Failure, Location, NOT_MIGRATABLE, REFUSED, files, json, line, place, programs, scratch,
+};
 use crate::dump::tree;
 use crate::image::ProcessImage;
 use crate::image::stream::{StreamError, StreamReader};
@@ -12,11 +15,13 @@ use crate::image::streams::Input;
 use crate::restore::RestoreError;
 use crate::restore::clocks::Clocks;
 use crate::restore::foreground::Foreground;
-use crate::restore::standalone::{Standalone, rebuild};
+use crate::restore::standalone::{Numbers, Standalone, rebuild};
 use crate::series::copies::Copies;
 use crate::series::journal::{Review, Running, Writer};
+use crate::series::scratch::{Saved, unmark};
 use crate::series::store::{self, Checkpoint};
 use crate::tracee::TraceeError;
+use linux::renumbering::Renumbered;
 use nix::errno::Errno;
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -79,11 +84,11 @@ pub fn run(arguments: &RestoreArguments, carrier: &Carrier) -> Result<ExitCode, 
     let newest = place::newest(Location::of(&arguments.image));
     // The restore says why an image cannot be used.
     let fits = |image: &ProcessImage| arguments.other_cpu || crate::restore::cpu_refusal(image).is_none();
-    let images =
+    let mut images =
         files::states(&newest).filter(|images| tree::blockers(images).is_empty() && images.iter().all(fits));
     // This comes before a user namespace, in which the user's groups have no numbers.
     let (mut before, mut journal) = (Preconditions::default(), None);
-    if let Some(images) = &images {
+    if let Some(images) = &mut images {
         (before, journal) = prepare(arguments, &newest, images)?;
     }
     let are_taken = || arguments.own_pids_if_taken && images.as_deref().is_some_and(own_pids::have_strangers);
@@ -108,13 +113,15 @@ pub fn run(arguments: &RestoreArguments, carrier: &Carrier) -> Result<ExitCode, 
 struct Preconditions {
     review: Review,
     input: Input,
+    /// The copy of the scratch, and the numbers of the files that have been made from it.
+    scratch: Option<(Saved, Vec<Renumbered>)>,
 }
 
 /// Makes the files as they were, or refuses. The writer has to live as long as the job.
 fn prepare(
     arguments: &RestoreArguments,
     image: &Location,
-    images: &[ProcessImage],
+    images: &mut [ProcessImage],
 ) -> Result<(Preconditions, Option<Writer>), Failure> {
     let checkpoint = match image {
         Location::Directory(path) => store::number_of(path, "json").and_then(|_| Checkpoint::at(path).ok()),
@@ -129,10 +136,12 @@ fn prepare(
         let next = "start it again; or give it the rest of its input, and let it read that: --new-input";
         return Err(Failure::new(NOT_MIGRATABLE, format!("{} was not restored", image.name()), why, next));
     }
-    let (mut review, mut writer) = (Review::default(), None);
+    let (mut review, mut writer, mut is_live) = (Review::default(), None, false);
+    let scratch = scratch::find(image, checkpoint.as_ref(), arguments.dry_run)?;
     if let Some(checkpoint) = &checkpoint {
         let is_bound = !arguments.changed_files && !arguments.dry_run;
         review = files::review(checkpoint, images, if is_bound { Running::Refuse } else { Running::Ignore })?;
+        is_live = review.is_live();
         if !arguments.changed_files {
             files::check(checkpoint, &review, arguments.truncate_outputs)?;
         }
@@ -143,10 +152,18 @@ fn prepare(
             writer = std::mem::take(&mut review).forgo(checkpoint).ok().flatten();
         }
     }
+    let put_back = |saved: Saved| {
+        unmark(images, &saved.tops);
+        // A job that still runs must not lose its files.
+        let stays = arguments.dry_run || is_live && saved.tops.iter().any(|top| top.exists());
+        let copied = if stays { Vec::new() } else { saved.put_back().map_err(scratch::in_the_way)? };
+        Ok((saved, copied))
+    };
+    let scratch = scratch.map(put_back).transpose()?;
     if !arguments.changed_files {
         files::check_temporaries(image, images, &review, arguments.dry_run)?;
     }
-    Ok((Preconditions { review, input }, writer))
+    Ok((Preconditions { review, input, scratch }, writer))
 }
 
 /// Restores a process. `outside` is given if this program is the first process of a PID namespace.
@@ -165,6 +182,14 @@ fn restore(
     let mut stream = StreamReader::new(input).map_err(unreadable)?;
     let mut images = stream.states().map_err(unreadable)?;
     before.review.amend(&mut images, arguments.dry_run);
+    let (mut numbers, mut trial) = (Numbers::default(), Trial::default());
+    if let Some((saved, copied)) = &before.scratch {
+        let copied = if arguments.dry_run { trial.cover(saved)? } else { copied.clone() };
+        scratch::adopt(saved, &mut images)?;
+        // Other files may have had other numbers after any restore.
+        let binding = if arguments.changed_files { 0 } else { copied.len() };
+        numbers = Numbers { binding, ..handover::numbers(&images[0], copied) };
+    }
     let blockers = tree::blockers(&images);
     if !blockers.is_empty() {
         return Err(Failure {
@@ -201,7 +226,7 @@ fn restore(
         Location::Directory(path) => store::number_of(path, "json").map(|_| Copies::of(path)),
         Location::Stream => None,
     };
-    let rebuilt = rebuild(&mut images, &mut stream, how, copies.as_ref());
+    let rebuilt = rebuild(&mut images, &mut stream, how, copies.as_ref(), &numbers);
     let image = &images[0];
     let restored = rebuilt.map_err(|error| failure(image, &error))?;
     for note in replaced.iter().chain(restored.notes()) {

@@ -102,6 +102,15 @@ pub fn changed_in_place(images: &[ProcessImage]) -> impl Iterator<Item = &FileMa
         .filter(move |mark| paths.contains(&mark.path[..]))
 }
 
+/// Whether the processes would notice that this program reads the files in a folder.
+pub fn hear_of_copy(images: &[ProcessImage], folder: &Path) -> bool {
+    let is_leased = |file: &OpenFile| {
+        Path::new(OsStr::from_bytes(&file.link)).starts_with(folder)
+            && file.locks.iter().any(|lock| lock.kind == LockKind::Lease)
+    };
+    images.iter().flat_map(|image| &image.files.files).any(|file| hears_of_reading(file) || is_leased(file))
+}
+
 /// Directories with a name that processes have open, or have as their working directory or root.
 fn places(pids: &[i32], images: &[ProcessImage]) -> Vec<PlaceMark> {
     let mut found = BTreeSet::new();

@@ -3,6 +3,7 @@
 //! carry anything unread.
 
 use serde::{Serialize, de::DeserializeOwned};
+use std::io::{self, Read, Write};
 
 /// Largest encoded message, bytes: bounds what a lying length can make us allocate.
 pub const LIMIT: usize = 64 << 20;
@@ -59,6 +60,21 @@ pub fn decode_older<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, CodecError> 
         Some(left) if left > 0 => Err(CodecError::Trailing(left)),
         _ => Ok(value),
     }
+}
+
+/// Writes a value behind its length.
+pub fn write_framed(out: &mut impl Write, value: &impl Serialize) -> io::Result<()> {
+    let body = encode(value).map_err(io::Error::other)?;
+    out.write_all(&[&(body.len() as u32).to_le_bytes()[..], &body].concat())
+}
+
+/// Reads what [`write_framed`] has written.
+pub fn read_framed<T: DeserializeOwned>(from: &mut impl Read) -> io::Result<T> {
+    let (mut length, mut body) = ([0; 4], Vec::new());
+    from.read_exact(&mut length)?;
+    // Memory is taken as the bytes come.
+    from.take(u64::from(u32::from_le_bytes(length)).min(LIMIT as u64)).read_to_end(&mut body)?;
+    decode(&body).map_err(io::Error::other)
 }
 
 #[cfg(test)]

@@ -6,6 +6,7 @@
 //! | `part` | the format of a part |
 //! | `home_files` | what the files of a guest are at its home |
 //! | `copies` | files that the processes change in place, as they were |
+//! | `scratch` | the job's own temporary files, as they were |
 //! | `journal` | changes of files since a checkpoint |
 //! | `store` | parts and manifests in a folder |
 //! | `disk` | makes and opens their files |
@@ -17,6 +18,7 @@ mod home_files;
 pub mod journal;
 mod merge;
 mod part;
+pub mod scratch;
 pub mod store;
 mod taking;
 #[cfg(test)]

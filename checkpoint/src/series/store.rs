@@ -4,6 +4,7 @@
 //! 000001.part   all memory
 //! 000002.part   what has changed since
 //! 000002.files  copies of files as they were then ([`super::copies`])
+//! 000002.scratch  the job's own temporary files ([`super::scratch`])
 //! 000002.json   the manifest of checkpoint 2: its figures, and its parts with their lengths and checksums
 //! …-7.journal   changes of files since the checkpoint that names it ([`super::journal`])
 //! ```
@@ -13,7 +14,7 @@
 
 use super::copies::Copies;
 use super::disk::{create, make_folder, open_plain, parse_name};
-
+use super::scratch;
 use crate::image::streams::Input;
 use linux::file_lock;
 use nix::fcntl::{PosixFadviseAdvice::POSIX_FADV_DONTNEED, posix_fadvise};
@@ -27,6 +28,8 @@ use std::sync::Arc;
 const FORMAT: u32 = 1;
 /// The name of a file that is being written.
 const DRAFT: &str = ".draft";
+/// The ending of the copy of a scratch.
+pub const SCRATCH: &str = "scratch";
 /// Longest manifest that is read, bytes.
 const LONGEST: u64 = 1 << 20;
 /// A chain begins anew when it has so many parts, or when the later ones have so many times the bytes of the first.
@@ -71,12 +74,20 @@ pub struct Manifest {
     /// It has come by way of a bucket, whose copy of the journal may be some seconds behind.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub is_copy: bool,
+    /// The job's own temporary folder, if the checkpoint has a copy of it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub scratch: Option<PathBuf>,
 }
 
 impl Manifest {
     /// The name of its file.
     pub fn name(&self) -> String {
         format!("{:06}.json", self.number)
+    }
+
+    /// The name of the copy of the job's scratch, if there is one.
+    pub fn scratch_name(&self) -> Option<String> {
+        self.scratch.as_ref().map(|_| format!("{:06}.{SCRATCH}", self.number))
     }
 }
 
@@ -208,7 +219,7 @@ pub fn manifests(path: &Path) -> io::Result<Vec<Vec<PathBuf>>> {
 pub fn remove(manifest: &Path) -> io::Result<()> {
     let (folder, removed) = (folder_of(manifest), Checkpoint::at(manifest).ok().map(|one| one.manifest));
     fs::remove_file(manifest)?;
-    Copies::of(manifest).remove()?;
+    remove_beside(manifest)?;
     let others: io::Result<Vec<Checkpoint>> =
         numbered(folder, "json")?.iter().map(|(_, path)| Checkpoint::at(path)).collect();
     // A manifest that cannot be read may need any part.
@@ -225,7 +236,7 @@ pub fn remove(manifest: &Path) -> io::Result<()> {
     for (number, path) in numbered(folder, "part")? {
         if !is_needed(number) && (Some(number) <= newest || is_forsaken(&path)) {
             if others.is_empty() {
-                Copies::of(&path).remove()?;
+                remove_beside(&path)?;
             }
             fs::remove_file(path)?;
         }
@@ -248,6 +259,12 @@ pub fn remove(manifest: &Path) -> io::Result<()> {
     Ok(())
 }
 
+/// Removes the copies of files that have the number of this manifest or part.
+fn remove_beside(path: &Path) -> io::Result<()> {
+    let _ = fs::remove_file(path.with_extension(SCRATCH));
+    Copies::of(path).remove()
+}
+
 /// Removes all but the newest `keep` checkpoints of a series.
 pub fn prune(folder: &Path, keep: usize) -> io::Result<()> {
     let all = numbered(folder, "json")?;
@@ -266,6 +283,7 @@ impl Draft {
     pub fn begin(folder: &Path) -> io::Result<Draft> {
         make_folder(folder)?;
         Copies::of_draft(folder).remove()?;
+        let _ = fs::remove_file(folder.join(scratch::DRAFT));
         let file = create(&folder.join(DRAFT))?;
         // The lock tells that the part's writer lives. Some file systems have none.
         let _ = file_lock::whole(file.as_fd(), libc::LOCK_EX);
@@ -285,11 +303,16 @@ impl Draft {
         let mut chain = earlier.clone();
         chain.0.push((entry, Arc::new(self.file.try_clone()?)));
         let parts = chain.0.iter().map(|(entry, _)| entry.clone()).collect();
-        let manifest = Manifest { format: FORMAT, number, parts, ..manifest };
+        let copy = folder.join(scratch::DRAFT);
+        let scratch = manifest.scratch.filter(|_| copy.exists());
+        let manifest = Manifest { format: FORMAT, number, parts, scratch, ..manifest };
         let checkpoint = Checkpoint { folder: folder.clone(), manifest };
         let copies = Copies::of(&checkpoint.path());
         let write_manifest = || {
             Copies::of_draft(folder).commit(&copies)?;
+            if let Some(name) = checkpoint.manifest.scratch_name() {
+                File::open(&copy)?.sync_all().and_then(|()| fs::rename(&copy, folder.join(name)))?;
+            }
             let mut file = create(&draft)?;
             file.write_all(&serde_json::to_vec_pretty(&checkpoint.manifest)?)?;
             file.sync_all()?;
@@ -297,7 +320,7 @@ impl Draft {
             names.sync_all()?;
             fs::rename(&draft, checkpoint.path()).map(|()| names)
         };
-        let names = write_manifest().inspect_err(|_| drop((fs::remove_file(part), copies.remove())))?;
+        let names = write_manifest().inspect_err(|_| drop((fs::remove_file(&part), remove_beside(&part))))?;
         names.sync_all()?;
         Ok((checkpoint, chain))
     }
@@ -330,7 +353,7 @@ impl Drop for Draft {
 
 /// Removes a draft if there is one, and its folder if that is empty then.
 fn remove_draft(folder: &Path) {
-    let _ = fs::remove_file(folder.join(DRAFT));
+    let _ = [DRAFT, scratch::DRAFT].map(|name| fs::remove_file(folder.join(name)));
     let _ = Copies::of_draft(folder).remove();
     let _ = fs::remove_dir(folder);
 }

@@ -10,6 +10,11 @@ pub fn scratch(number: u64) -> std::path::PathBuf {
     format!("/tmp/mosrun-{number}").into()
 }
 
+/// The number in such a path.
+pub fn scratch_number(folder: &std::path::Path) -> Option<u64> {
+    folder.to_str()?.strip_prefix("/tmp/mosrun-")?.parse().ok()
+}
+
 /// Whether the text behind `job:` means the same on all nodes: a name, or the number of a detached job.
 pub fn is_known_everywhere(job: &str) -> bool {
     crate::is_job_name(job) || job.parse().is_ok_and(|number| DETACHED.contains(&number))

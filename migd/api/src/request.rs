@@ -203,6 +203,8 @@ pub struct JobSpec {
     pub name: Option<String>,
     /// The job is detached, and has this number on any home: one of [`crate::jobs::DETACHED`].
     pub number: Option<u64>,
+    /// The number of the job's own `$TMPDIR` ([`crate::jobs::scratch`]). A job that goes on from a checkpoint has an earlier job's.
+    pub scratch: Option<u64>,
     /// Start on this node: a name, or `best`.
     pub start_on: Option<String>,
     /// Nodes the balancer may use; empty: all.

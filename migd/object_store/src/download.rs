@@ -13,7 +13,7 @@ use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, ExitCode};
 
-/// A temporary folder with the manifests at a URL, and an empty file for each part and journal.
+/// A temporary folder with the manifests at a URL, and an empty file for each part, scratch and journal.
 struct Outline {
     location: Location,
     folder: tempfile::TempDir,
@@ -23,8 +23,12 @@ struct Outline {
     meant: PathBuf,
 }
 
+fn is_numbered(name: &str, extension: &str) -> bool {
+    store::number_of(Path::new(name), extension).is_some()
+}
+
 fn is_manifest(name: &str) -> bool {
-    store::number_of(Path::new(name), "json").is_some()
+    is_numbered(name, "json")
 }
 
 fn is_journal(name: &str) -> bool {
@@ -44,7 +48,11 @@ impl Outline {
             let name = parts.join("/");
             let contents = match parts.len() {
                 1 | 2 if is_manifest(&name) => location.below(&name).read().await?,
-                1 | 2 if store::number_of(Path::new(&name), "part").is_some() || is_journal(&name) => {
+                1 | 2
+                    if is_numbered(&name, "part")
+                        || is_numbered(&name, store::SCRATCH)
+                        || is_journal(&name) =>
+                {
                     Some(Vec::new())
                 }
                 _ => None,
@@ -103,7 +111,8 @@ pub async fn newest(url: &str, variables: &[(String, String)], to: &Path) -> Res
             receive(&from.below(&name), &folder.join(&name)).await?;
         }
     }
-    for name in found.manifest.parts.iter().map(|part| part.name()).chain([found.manifest.name()]) {
+    let parts = found.manifest.parts.iter().map(|part| part.name());
+    for name in parts.chain(found.manifest.scratch_name()).chain([found.manifest.name()]) {
         if !receive(&from.below(&name), &folder.join(&name)).await? {
             bail!(advised(format!("{}/{name} is missing", from.name), "if its job still runs, try again"));
         }

@@ -9,6 +9,7 @@ use api::{TakeoverOrder, TakeoverRecord, beside};
 use checkpoint::image::stream::StreamReader;
 use checkpoint::restore::cpu_refusal;
 use checkpoint::series::journal::{Review, Running};
+use checkpoint::series::scratch;
 use checkpoint::series::store::Checkpoint;
 use nix::unistd::{Uid, User, initgroups, setgid, setsid, setuid};
 use std::ffi::{CString, OsStr};
@@ -124,7 +125,12 @@ impl Attempt {
         for image in &images {
             cpu_refusal(image).map_or(Ok(()), |why| Err(anyhow::Error::msg(why)))?;
             let folder = Path::new(OsStr::from_bytes(&image.fs.cwd));
-            ensure!(image.fs.cwd_deleted || folder.is_dir(), "its folder {} is not here", folder.display());
+            let is_saved = scratch::has(checkpoint.manifest.scratch.as_slice(), &image.fs.cwd);
+            ensure!(
+                image.fs.cwd_deleted || is_saved || folder.is_dir(),
+                "its folder {} is not here",
+                folder.display()
+            );
         }
         Ok(Review::of(&checkpoint, &images, Running::Stopped)?)
     }

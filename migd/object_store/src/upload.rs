@@ -9,7 +9,7 @@ use checkpoint::series::journal;
 use checkpoint::series::store::{self, Checkpoint, Manifest, PartEntry};
 use object_store::buffered::BufWriter;
 use std::cell::{Cell, RefCell};
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::fs::File;
 use std::io;
 use std::path::Path;
@@ -117,11 +117,19 @@ struct Copy {
     /// The manifests in the bucket, oldest first, and the parts there.
     manifests: VecDeque<Manifest>,
     parts: Vec<PartEntry>,
+    /// The names of the copies of the scratch that may be there.
+    scratches: BTreeSet<String>,
 }
 
 impl Copy {
     fn new(location: Location, keep: usize) -> Copy {
-        Copy { location, keep: keep.max(1), manifests: VecDeque::new(), parts: Vec::new() }
+        Copy {
+            location,
+            keep: keep.max(1),
+            manifests: VecDeque::new(),
+            parts: Vec::new(),
+            scratches: BTreeSet::new(),
+        }
     }
 
     /// Copies the newest checkpoint of a folder. Those that came meanwhile are left out, so a slow link never falls behind.
@@ -130,10 +138,12 @@ impl Copy {
         let newest = || -> io::Result<_> {
             let Some(path) = store::manifests(folder)?.concat().pop() else { return Ok(None) };
             let checkpoint = Checkpoint::at(&path)?;
-            Ok(Some((checkpoint.open()?, Manifest { is_copy: true, ..checkpoint.manifest })))
+            let scratch =
+                checkpoint.manifest.scratch_name().map(|name| File::open(folder.join(name))).transpose()?;
+            Ok(Some((checkpoint.open()?, scratch, Manifest { is_copy: true, ..checkpoint.manifest })))
         };
-        let (chain, manifest) = match newest() {
-            Ok(Some((_, manifest))) if self.manifests.back() == Some(&manifest) => {
+        let (chain, scratch, manifest) = match newest() {
+            Ok(Some((.., manifest))) if self.manifests.back() == Some(&manifest) => {
                 return self.prune(self.keep).await;
             }
             Ok(Some(found)) => found,
@@ -152,6 +162,10 @@ impl Copy {
                 self.parts.retain(|old| old.number != entry.number);
                 self.parts.push(entry);
             }
+        }
+        if let Some((file, name)) = scratch.zip(manifest.scratch_name()) {
+            self.scratches.insert(name.clone());
+            send(&file, &self.location.below(&name)).await?;
         }
         let begun = Instant::now();
         let is_copied = |name: &&String| name.is_empty() || journal.copied.borrow().contains_key(*name);
@@ -181,6 +195,11 @@ impl Copy {
         while let Some(at) = self.parts.iter().position(|part| !is_needed(part)) {
             self.location.below(&self.parts[at].name()).remove().await?;
             self.parts.swap_remove(at);
+        }
+        let needed = self.manifests.iter().filter_map(Manifest::scratch_name).collect();
+        for name in &self.scratches - &needed {
+            self.location.below(&name).remove().await?;
+            self.scratches.remove(&name);
         }
         Ok(())
     }

@@ -41,10 +41,13 @@ impl Jobs {
         let process = &self.processes.get(&pid)?.kept;
         let job = self.jobs.get(&process.job)?;
         let [stdin, stdout] = job.spec.stdin_and_stdout;
+        // A part of the job has the folder in common with the rest.
+        let scratch =
+            job.spec.scratch.filter(|_| job.first == (pid, process.start_time)).map(api::jobs::scratch);
         let (job, streams) =
             (job.label(), checkpoint::image::streams::Streams([stdin, stdout, job.spec.stderr]));
         let name = checkpoint::series::store::series_name(&job, &self.home, pid, process.start_time);
-        Some(Destination { folder: Path::new(folder).join(name), job, keep: None, owner, streams })
+        Some(Destination { folder: Path::new(folder).join(name), job, keep: None, owner, streams, scratch })
     }
 
     pub fn plan_of(&self, pid: i32) -> Option<Plan> {

@@ -47,6 +47,9 @@ pub struct Job {
     pub spec: JobSpec,
     /// The owner's user id.
     pub uid: u32,
+    /// The PID and the start time of its first process.
+    #[serde(default)]
+    pub first: (i32, u64),
     /// The CPU time that it has used on all nodes.
     #[serde(default)]
     pub cpu_time: cpu_time::CpuTime,
@@ -221,7 +224,8 @@ impl Jobs {
         let number = spec.number.unwrap_or(self.next);
         let command = spec.command.join(" ");
         let locked = spec.locked || spec.home;
-        self.jobs.insert(number, Job { number, spec, uid, ..Job::default() });
+        self.jobs
+            .insert(number, Job { number, spec, uid, first: (stat.pid, stat.start_time), ..Job::default() });
         self.add(stat, uid, number, locked, command);
         number
     }

@@ -20,9 +20,14 @@ fn remove_now(number: u64, uid: u32) {
 }
 
 /// Clears up after a job that has ended. One that has not succeeded keeps its files, since it may go on from an image.
-pub fn close(job: &JobInfo) {
-    if DETACHED.contains(&job.id) && std::fs::remove_dir(scratch(job.id)).is_err() && job.status == Some(0) {
-        let (number, uid) = (job.id, job.uid);
+pub fn close(number: u64, job: &JobInfo) {
+    let is_its = || scratch(number).symlink_metadata().is_ok_and(|found| found.uid() == job.uid);
+    if DETACHED.contains(&number)
+        && is_its()
+        && std::fs::remove_dir(scratch(number)).is_err()
+        && job.status == Some(0)
+    {
+        let uid = job.uid;
         let _ = linux::threads::spawn("scratch", move || remove_now(number, uid));
     }
 }

@@ -127,6 +127,9 @@ pub struct Destination {
     /// The job's standard streams.
     #[serde(default)]
     pub streams: checkpoint::image::streams::Streams,
+    /// The job's own temporary folder, of which each checkpoint has a copy.
+    #[serde(default)]
+    pub scratch: Option<PathBuf>,
 }
 
 /// The user with whose rights checkpoints are written.

@@ -158,27 +158,22 @@ impl Checkpoints {
         run(uploader.args(lease.map(|time| format!("--lease-ms={}", time.as_millis())))).map(drop)
     }
 
-    /// Whether the job gets regular checkpoints, or goes on from one.
-    pub fn are_used(&self) -> bool {
-        self.checkpoint_every.is_some() || self.is_restore()
-    }
-
     pub fn is_restore(&self) -> bool {
         self.restore.is_some()
     }
 
-    /// The name of the job that goes on from this image, if there is one that has a name.
-    pub fn name_of_restored(&self, image: &OsString) -> Option<String> {
-        self.restore.as_ref()?;
-        let mut list = Command::new(checkpoints::migckpt());
-        let listed = list
-            .args(["checkpoints", "list", "--json", "--"])
-            .arg(image)
-            .stdin(Stdio::null())
-            .output()
-            .ok()?;
-        let listed: Vec<serde_json::Value> = serde_json::from_slice(&listed.stdout).ok()?;
-        listed.last()?["job"].as_str().filter(|name| api::is_job_name(name)).map(String::from)
+    /// The name of the job that goes on from this image, and the number of its scratch, as far as it has them.
+    pub fn restored(&self, image: Option<&OsString>) -> (Option<String>, Option<u64>) {
+        let newest = || {
+            let image = image.filter(|_| self.is_restore() || !self.successor.is_empty())?;
+            let mut list = Command::new(checkpoints::migckpt());
+            let listed =
+                list.args(["checkpoints", "list", "--json", "--"]).arg(image).stdin(Stdio::null()).output();
+            serde_json::from_slice::<Vec<serde_json::Value>>(&listed.ok()?.stdout).ok()?.pop()
+        };
+        let newest = newest().unwrap_or_default();
+        let name = newest["job"].as_str().filter(|name| api::is_job_name(name)).map(String::from);
+        (name, newest["scratch"].as_str().and_then(|folder| api::jobs::scratch_number(folder.as_ref())))
     }
 
     /// The variables that the job does not get. Its memory goes to the bucket, and must not hold the keys of that.

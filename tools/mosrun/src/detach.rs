@@ -111,8 +111,8 @@ impl Detached {
         let _ = (&self.parent).write_all(&serde_json::to_vec(report).unwrap_or_default());
     }
 
-    /// Makes the job's own `$TMPDIR`, unless the user has chosen one. That of another job would end with it.
-    pub fn make_scratch(&self) -> Result<Option<PathBuf>, ApiError> {
+    /// Makes the job's own `$TMPDIR`, unless the user has chosen one. That of another job would end with it. Returns its number.
+    pub fn make_scratch(&self) -> Result<Option<u64>, ApiError> {
         let is_of_job =
             |folder: &str| ["/tmp/mosrun-", "/tmp/mosq-"].iter().any(|own| folder.starts_with(own));
         if std::env::var_os("TMPDIR")
@@ -122,7 +122,7 @@ impl Detached {
         }
         let folder = api::jobs::scratch(self.number);
         match DirBuilder::new().mode(0o700).create(&folder) {
-            Ok(()) => Ok(Some(folder)),
+            Ok(()) => Ok(Some(self.number)),
             Err(error) => Err(failed(format!("{} cannot be made: {error}", folder.display()), "set TMPDIR")),
         }
     }

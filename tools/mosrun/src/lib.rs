@@ -130,20 +130,24 @@ pub fn main() -> ExitCode {
         Ok(Part::Parent(status)) => return status,
         Err(error) => return fail(None, (FAILED, error)),
     };
+    // The job's journal is not to tell of a change in `/tmp`, so the folder is made first.
+    let made = match detached.as_ref().filter(|_| !args.checkpoints.is_restore()).map(Detached::make_scratch)
+    {
+        Some(Err(error)) => return fail(detached, (FAILED, error)),
+        made => made.and_then(Result::ok).flatten(),
+    };
+    let scratch = made.map(api::jobs::scratch);
     // The connection stays open until the exec closes it: the daemon waits for that end.
-    let _client = match register(&args, detached.as_ref().map(|job| job.number)) {
+    let _client = match register(&args, detached.as_ref().map(|job| job.number), made) {
         Ok(client) => client,
         Err(error) if args.fallback && matches!(error.kind, ErrorKind::Failed | ErrorKind::NodeDown) => {
             warn(&format!("running plainly, it will not migrate: {}: {}", error.what, error.why));
             None
         }
-        Err(error) => return fail(detached, (FAILED, error)),
-    };
-    // Checkpoints do not hold a job's scratch, and another node would lack it.
-    let scratch = match detached.as_ref().filter(|_| !args.checkpoints.are_used()).map(Detached::make_scratch)
-    {
-        Some(Err(error)) => return fail(detached, (FAILED, error)),
-        made => made.and_then(Result::ok).flatten(),
+        Err(error) => {
+            let _ = scratch.map(std::fs::remove_dir);
+            return fail(detached, (FAILED, error));
+        }
     };
     match &detached {
         Some(job) => job.begin_command(),
@@ -171,10 +175,12 @@ fn identity(stream: impl AsFd) -> Option<(u64, u64)> {
 }
 
 /// Makes this process a job. Returns the connection, unless the process has moved to its node already.
-fn register(args: &Args, number: Option<u64>) -> Result<Option<Client>, ApiError> {
+fn register(args: &Args, number: Option<u64>, scratch: Option<u64>) -> Result<Option<Client>, ApiError> {
+    let (name, its_scratch) = args.checkpoints.restored(args.command.last());
     let spec = JobSpec {
-        name: args.job.clone().or_else(|| args.checkpoints.name_of_restored(args.command.last()?)),
+        name: args.job.clone().or(name),
         number,
+        scratch: scratch.or(its_scratch),
         is_restore: args.checkpoints.is_restore(),
         start_on: if args.best { Some("best".into()) } else { args.on.clone() },
         any_of: args.any_of.clone(),

@@ -24,7 +24,7 @@ pub(super) mod create_children;
 pub(super) mod cross_process;
 mod groups;
 pub(crate) mod locks;
-mod numbers;
+pub mod numbers;
 pub mod reports;
 
 use super::descriptors::terminals;
@@ -34,7 +34,6 @@ use crate::image::stream::{Item, StreamReader};
 use crate::tracee::{Call, Tracee};
 use create_children::ForkPlan;
 use linux::ptrace::{self, Stop};
-use linux::renumbering::Renumbered;
 use linux::wait;
 use std::collections::BTreeMap;
 use std::io::Read;
@@ -207,7 +206,11 @@ impl<'a> Family<'a> {
 
     /// Rebuilds the rest of all processes. They stand ready for their release, in the images' order.
     /// `renumbered`: the files that they know by other numbers.
-    pub fn finish(&mut self, hooks: &mut dyn Hooks, renumbered: &[Renumbered]) -> Result<(), RestoreError> {
+    pub fn finish(
+        &mut self,
+        hooks: &mut dyn Hooks,
+        renumbered: &numbers::Numbers,
+    ) -> Result<(), RestoreError> {
         reports::stop_again(self)?;
         for (who, image) in self.images.iter().enumerate().rev() {
             let options = self.options[usize::from(who > 0)];

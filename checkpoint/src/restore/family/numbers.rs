@@ -10,17 +10,26 @@ use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 
+/// The files that processes know by other numbers.
+#[derive(Debug, Default)]
+pub struct Numbers {
+    /// All of them.
+    pub files: Vec<Renumbered>,
+    /// How many of the first ones a process may use only if it is shown their old numbers.
+    pub binding: usize,
+}
+
 /// Has each process see these files as before.
 pub(super) fn keep(
     images: &[ProcessImage],
     tracees: &mut [Tracee],
-    files: &[Renumbered],
+    Numbers { files, binding }: &Numbers,
 ) -> Result<Vec<Led>, RestoreError> {
     let of_one = |(image, tracee): (&ProcessImage, &mut Tracee)| {
         if image.shares.memory != 0 || files.iter().all(|file| file.here == file.was) {
             return Ok(Led::default());
         }
-        match (renumbering::give(tracee, image, files)?, in_use(&images[0], image, files)) {
+        match (renumbering::give(tracee, image, files)?, in_use(&images[0], image, &files[..*binding])) {
             (Some(led), _) => Ok(led),
             (None, None) => Ok(Led::default()),
             (None, Some(path)) => Err(RestoreError::Unfit(format!(

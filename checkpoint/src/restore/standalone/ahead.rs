@@ -2,12 +2,11 @@
 
 use super::super::family::ahead::Tasks;
 use super::super::prefill::Prefill;
-use super::{Restored, Standalone};
+use super::{Numbers, Restored, Standalone};
 use crate::image::stream::StreamReader;
 use crate::image::{FilesImage, ProcessImage};
 use crate::restore::{RestoreError, shell, table};
 use crate::tracee::{Tracee, cpu_usage};
-use linux::renumbering::Renumbered;
 use linux::time_namespace::{ForChildren, Offsets, clocks_ns};
 use nix::unistd::setsid;
 use std::collections::BTreeMap;
@@ -42,7 +41,7 @@ pub fn rebuild<R: Read>(
     images: &mut [ProcessImage],
     stream: &mut StreamReader<R>,
     (mut tasks, prefills): Placed,
-    renumbered: &[Renumbered],
+    renumbered: &Numbers,
 ) -> Result<Restored, RestoreError> {
     let root = tasks.made()[0].0;
     if images.first().is_none_or(|first| (first.pid, first.sid) != (root, root)) {

@@ -10,6 +10,8 @@ mod child_fds;
 pub mod foreground;
 mod one_cpu;
 
+pub use super::family::numbers::Numbers;
+
 use super::cleanup::{Cleanup, Created};
 use super::descriptors::inside::{open_by_path, open_inside, path_to_own};
 use super::family::{self, Family, Hooks};
@@ -30,7 +32,6 @@ use crate::tracee::Tracee;
 use changes::Changes;
 use foreground::Foreground;
 use linux::proc::status::Status;
-use linux::renumbering::Renumbered;
 use linux::wait;
 use nix::errno::Errno;
 use nix::sys::prctl::{set_child_subreaper, set_pdeathsig};
@@ -88,8 +89,9 @@ pub fn rebuild<R: Read>(
     stream: &mut StreamReader<R>,
     how: Standalone,
     copies: Option<&Copies>,
+    renumbered: &Numbers,
 ) -> Result<Restored, RestoreError> {
-    rebuild_in(images, stream, (how, copies), None, &[])
+    rebuild_in(images, stream, (how, copies), None, renumbered)
 }
 
 fn rebuild_in<R: Read>(
@@ -97,7 +99,7 @@ fn rebuild_in<R: Read>(
     stream: &mut StreamReader<R>,
     (how, copies): (Standalone, Option<&Copies>),
     placed: Option<ahead::Placed>,
-    renumbered: &[Renumbered],
+    renumbered: &Numbers,
 ) -> Result<Restored, RestoreError> {
     check_family(images, &made_ahead(placed.as_ref()))?;
     crate::image::streams::Streams::of_table(&images[0].files).name_in(images);
@@ -124,7 +126,7 @@ fn rebuild_all<R: Read>(
     objects: Objects,
     mut changes: Changes,
     placed: Option<ahead::Placed>,
-    renumbered: &[Renumbered],
+    renumbered: &Numbers,
 ) -> Result<Restored, RestoreError> {
     let files = Cleanup::default();
     changes.begin_anew(images, &files)?;

@@ -104,9 +104,35 @@ impl Review {
         }
         review.journal.generations = generations;
         let gaps = review.gaps(checkpoint, ended_away);
+        let scratch = manifest.scratch.as_deref().filter(|scratch| review.leave_out(scratch));
         review.judge_notes();
         review.look_into(&gaps, images);
+        review.obstacles.retain(|path, _| scratch.is_none_or(|scratch| !path.starts_with(scratch)));
         Ok(review)
+    }
+
+    /// Drops the notes of a folder that is put back as a whole. `false`: they are needed, as the job has moved a file into the folder.
+    fn leave_out(&mut self, scratch: &Path) -> bool {
+        let is_inside = |path: &OsStr| Path::new(path).starts_with(scratch);
+        let moves_in = |note: &Note| match &note.undo {
+            Undo::Rename(to, exchanges) => {
+                is_inside(&note.path) != is_inside(to) && (*exchanges || is_inside(to))
+            }
+            _ => false,
+        };
+        if self.journal.notes().any(moves_in) {
+            return false;
+        }
+        for notes in self.journal.generations.iter_mut().flat_map(|one| [&mut one.notes, &mut one.pending]) {
+            for (note, _) in notes.iter_mut().filter(|(note, _)| is_inside(&note.path)) {
+                // The copy has a file that was moved out.
+                if let Undo::Rename(to, _) = &note.undo {
+                    *note = Note { path: to.clone(), folder: None, person: note.person, undo: Undo::Discard };
+                }
+            }
+            notes.retain(|(note, _)| !is_inside(&note.path));
+        }
+        true
     }
 
     /// Reads a generation and those to which it leads, up to one of `stays`.

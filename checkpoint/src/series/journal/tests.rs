@@ -182,6 +182,30 @@ fn a_restore_on_its_own_follows_the_generations_once_and_spares_later_work() {
 }
 
 #[test]
+fn the_scratch_needs_no_notes_unless_a_file_was_moved_there() {
+    for moves_in in [false, true] {
+        let mut job = Job::new();
+        fs::create_dir(job.path("own")).expect("made");
+        job.add(Entry::Note(job.note("own/large", Undo::Changed)), &[]);
+        fs::write(job.path("own/result"), "result").expect("written");
+        for (from, to) in [("own/result", "result")].into_iter().chain(moves_in.then_some(("a", "own/a"))) {
+            job.add(Entry::Note(job.note(from, Undo::Rename(job.path(to).into(), false))), &[]);
+            fs::rename(job.path(from), job.path(to)).expect("renamed");
+        }
+        job.end();
+        let (home_journal, scratch) = (SECRET.name(1), Some(job.path("own")));
+        let manifest = Manifest { home_journal, scratch, ..Manifest::default() };
+        let checkpoint = Checkpoint { folder: job.path("c"), manifest };
+        let mut review = Review::of(&checkpoint, &[], Running::Refuse).expect("read");
+        assert_eq!(review.obstacles.contains_key(&job.path("own/large")), moves_in);
+        if !moves_in {
+            review.put_back().expect("undone");
+            assert!(review.obstacles.is_empty() && !job.path("result").exists());
+        }
+    }
+}
+
+#[test]
 fn a_journal_that_is_short_or_gone_is_an_obstacle() {
     let mut job = Job::new();
     job.make("first");

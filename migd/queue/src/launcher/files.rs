@@ -93,12 +93,12 @@ impl Images {
         number: u64,
         owner: &Owner,
         group: Option<&Group>,
-        arguments: &[&str],
+        arguments: &[impl AsRef<OsStr>],
     ) -> io::Result<Child> {
         let program = api::beside("migckpt");
         let words = [program.as_os_str()].into_iter().chain(arguments.iter().map(OsStr::new));
         let said = Stream::File(
-            format!("{}.said", arguments[0]).into(),
+            format!("{}.said", arguments[0].as_ref().display()).into(),
             OFlag::O_WRONLY | OFlag::O_CREAT | OFlag::O_TRUNC,
         );
         let streams = [Stream::Null, Stream::Null, said];
@@ -106,7 +106,7 @@ impl Images {
             .spawn()
     }
 
-    /// What `migckpt dump` or `migckpt restore` has said, on one line.
+    /// What a verb of `migckpt` has said, on one line.
     fn said(&self, number: u64, verb: &str) -> String {
         let mut bytes = Vec::new();
         let mut options = fs::File::options();
@@ -119,13 +119,19 @@ impl Images {
         text.split("next:").next().unwrap_or_default().split_whitespace().collect::<Vec<_>>().join(" ")
     }
 
-    /// Fails if an image of so many bytes would take the disk's last tenth, or its last 10 GiB on a large one, which the node needs.
-    pub fn check_room(&self, bytes: u64) -> Result<(), String> {
+    /// The free bytes of the disk, and those that the node needs: its last tenth, or the last 10 GiB of a large one.
+    fn room(&self) -> (u64, u64) {
         let disk = self.0.ancestors().find_map(|folder| nix::sys::statvfs::statvfs(folder).ok());
         let [free, all] = disk.map_or([0; 2], |disk| {
             [disk.blocks_available(), disk.blocks()].map(|blocks| blocks * disk.fragment_size())
         });
-        match free.saturating_sub(bytes) > (all / 10).min(10 << 30) {
+        (free, (all / 10).min(10 << 30))
+    }
+
+    /// Fails if an image of so many bytes would take what the node needs.
+    pub fn check_room(&self, bytes: u64) -> Result<(), String> {
+        let (free, needed) = self.room();
+        match free.saturating_sub(bytes) > needed {
             true => Ok(()),
             false => Err(format!("{} has only {} left", self.0.display(), api::quantity::bytes(free))),
         }
@@ -148,9 +154,24 @@ impl Images {
             )
         };
         let end = begin().map_err(|error| format!("{}: {error}", folder.display()))?.wait().await;
-        (end.exit.status() == 0)
-            .then_some(())
-            .ok_or_else(|| end.failure.unwrap_or_else(|| self.said(number, "dump")))
+        if end.exit.status() != 0 {
+            return Err(end.failure.unwrap_or_else(|| self.said(number, "dump")));
+        }
+        if !self.keep_scratch(number, owner, scratch).await {
+            let why = self.said(number, "keep-scratch");
+            tracing::warn!(number, why, "a saved task needs its temporary files to stay");
+        }
+        Ok(())
+    }
+
+    /// Adds a copy of the scratch to an image, as the node may empty `/tmp` before the task goes on. Returns whether that has worked.
+    async fn keep_scratch(&self, number: u64, owner: &Owner, scratch: &Scratch) -> bool {
+        let ((free, needed), paths) = (self.room(), scratch.paths());
+        let most = free.saturating_sub(needed).to_string();
+        let words = ["keep-scratch", "image", &most].map(OsStr::new).into_iter();
+        let words = Vec::from_iter(words.chain(paths.iter().map(|path| path.as_os_str())));
+        let Ok(mut child) = self.migckpt(number, owner, None, &words) else { return false };
+        child.wait().await.exit.status() == 0
     }
 
     /// Starts the process that restores a task, and has its exit status.

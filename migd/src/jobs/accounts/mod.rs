@@ -57,6 +57,8 @@ pub struct Account {
     wait_status: Option<i32>,
     /// The job is between two homes, so the end of its processes here need not be its own.
     is_passing: bool,
+    /// See [`api::JobSpec::scratch`].
+    scratch: Option<u64>,
 }
 
 impl Account {
@@ -206,7 +208,7 @@ impl Accounts {
             ..JobInfo::default()
         };
         let (start_time, exit) = (process.kept.start_time, self.exits.watch(pid));
-        let account = Account { info, start_time, exit, ..Account::default() };
+        let account = Account { info, start_time, exit, scratch: job.spec.scratch, ..Account::default() };
         events.job_started(account.row(false));
         self.open.insert(job.number, account);
     }
@@ -237,7 +239,15 @@ impl Accounts {
                 (None, Some(_)) if account.is_passing => {}
                 (None, Some(_)) => {
                     let row = account.row(true);
-                    super::scratch::close(&row);
+                    // Another job may have gone on from a checkpoint of this one.
+                    let scratch = account.scratch.unwrap_or(*number);
+                    if !jobs
+                        .jobs
+                        .values()
+                        .any(|job| job.number != *number && job.spec.scratch == Some(scratch))
+                    {
+                        super::scratch::close(scratch, &row);
+                    }
                     finished.add(&row);
                     events.job_ended(row);
                     return false;

@@ -1,6 +1,11 @@
 #!/usr/bin/python3
 """Stands in for migckpt, and has the kernel kill `migckpt hand-over` at the step that /tmp/step names."""
-import ctypes, os, signal, struct, sys
+
+import ctypes
+import os
+import signal
+import struct
+import sys
 
 LOAD, AND, IF_EQUAL, RETURN = 0x20, 0x54, 0x15, 0x06
 KILL_PROCESS, ALLOW = 0x80000000, 0x7FFF0000

@@ -1,8 +1,12 @@
 """Counts in the second thread of a child until the file `end` is there, and ends with status 3."""
-import itertools, os, threading, time
+
+import itertools
+import os
+import threading
+import time
 
 
-def count():
+def count() -> None:
     for number in itertools.count(1):
         if os.path.exists("end"):
             return

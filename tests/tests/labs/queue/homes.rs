@@ -97,6 +97,24 @@ fn a_job_keeps_its_limits_and_one_with_ties_is_named() {
     lab.until("node1", &format!("mosq list --json {writer} | grep '\"signal\":15'"));
 }
 
+#[test]
+fn a_saved_job_finds_its_scratch_although_its_node_has_lost_it() {
+    let Some(lab) = lab(&[]) else { return };
+    lab.put("scratch.py", crate::recovery::scratch::PROGRAM);
+    let submit =
+        "(echo '#!/usr/bin/python3'; cat /srv/scratch.py) >own.py; mosq submit --on node1 -o out own.py";
+    let id = as_user(&lab, "node1", submit);
+    for change in ["rm -r /tmp/mosq-*", "for own in /tmp/mosq-*/; do rm $own/large; touch $own/other; done"] {
+        let lines = as_user(&lab, "node1", "cat out 2>/dev/null | wc -l");
+        lab.until("node1", &format!("[ $(grep -c '^[0-9]' /data/out) -gt {lines} ]"));
+        lab.sh("node1", &format!("mosq update {id} -t 1s")).ok();
+        lab.until("node1", &format!("mosq list --json {id} | grep timeout"));
+        as_user(&lab, "node1", &format!("{change}; mosq resume {id} -t 1h"));
+    }
+    as_user(&lab, "node1", &format!("touch end; mosq wait {id}"));
+    lab.until("node1", "! ls /tmp | grep mosq-");
+}
+
 /// Starts the job on node 1 of a queue that node 3 serves, and evacuates node 1 until node 2 has got the job's offer.
 fn begin_to_leave() -> Option<(Lab, String, Running)> {
     let lab = lab(&["queue.node=node3"])?;

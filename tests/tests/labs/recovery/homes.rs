@@ -30,7 +30,7 @@ fn start_counter(lab: &Lab) -> String {
     number.trim().into()
 }
 
-fn await_counting(lab: &Lab, node: &str) {
+pub fn await_counting(lab: &Lab, node: &str) {
     let lines = lab.sh(node, "wc -l </data/log").ok();
     lab.until(node, &format!("[ $(wc -l </data/log) -gt {} ]", lines.trim()));
 }

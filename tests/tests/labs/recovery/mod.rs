@@ -11,3 +11,4 @@ mod file_numbers;
 pub mod homes;
 mod instalments;
 mod rounds;
+pub mod scratch;

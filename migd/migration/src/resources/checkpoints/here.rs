@@ -14,17 +14,19 @@ use checkpoint::dump::marks;
 use checkpoint::dump::objects::{self, Object};
 use checkpoint::dump::tree::{self, FrozenTree};
 use checkpoint::image::ProcessImage;
+use checkpoint::image::marks::FileMark;
 use checkpoint::inspect::{self, Rules};
 use checkpoint::series::copies::{self, Copies};
 use checkpoint::series::journal::Writer;
-use checkpoint::series::{Chain, Part, Series, Taken};
+use checkpoint::series::{Chain, Part, Series, Taken, scratch};
 use homefs::HomeView;
 use linux::sched;
 use nix::fcntl::{OFlag, open};
 use nix::sys::stat::Mode;
 use std::collections::HashSet;
-use std::io::{BufWriter, Write};
+use std::io::{self, BufWriter, Write};
 use std::os::unix::net::UnixStream;
+use std::slice;
 use std::sync::{Arc, mpsc};
 use std::time::{Duration, Instant};
 use wire::chunks::Chunks;
@@ -177,9 +179,15 @@ fn read_frozen(
     refuse(objects::unreachable(&images, &objects))?;
     let note_files = || {
         marks::add(&pids, &mut images);
-        Copies::of_draft(&destination.folder).take(marks::changed_in_place(&images))
+        let own = destination.scratch.as_ref().filter(|own| !marks::hear_of_copy(&images, own));
+        scratch::save_draft(own, &destination.folder)?;
+        let is_outside =
+            |mark: &&FileMark| own.is_none_or(|own| !scratch::has(slice::from_ref(own), &mark.path));
+        io::Result::Ok(
+            Copies::of_draft(&destination.folder).take(marks::changed_in_place(&images).filter(is_outside)),
+        )
     };
-    *reflinked = destination.owner.act(note_files).map_err(MoveError::failed)?;
+    *reflinked = destination.owner.act(note_files).flatten().map_err(MoveError::failed)?;
     series.write_frozen(part, frozen, &images, &objects).map_err(MoveError::failed)
 }
 

@@ -12,7 +12,7 @@ use checkpoint::image::{Backing, FileKind, LockImage, PAGE_SHIFT, PipeImage, Pro
 use checkpoint::inspect::marks::{self, Change};
 use checkpoint::series::copies::Copies;
 use checkpoint::series::journal::{Attributes, FileId, Undone, Writer};
-use checkpoint::series::{HomeFiles, MappedAtHome, Nameless, OpenAtHome};
+use checkpoint::series::{HomeFiles, MappedAtHome, Nameless, OpenAtHome, scratch};
 use homefs::{HandleKind, HomeView, OF_NODE};
 use linux::as_user;
 use nix::fcntl::{FcntlArg, fcntl};
@@ -172,7 +172,7 @@ impl Pins {
     fn of(
         view: &HomeView,
         frozen_files: &FrozenFiles,
-        Destination { owner, folder, streams, .. }: &Destination,
+        Destination { owner, folder, streams, scratch, .. }: &Destination,
     ) -> io::Result<Pins> {
         if view.has_semaphores() {
             return Err(io::Error::other("it shares a POSIX semaphore with another process"));
@@ -212,8 +212,10 @@ impl Pins {
             add_named(&mut pins.files, &frozen_files.mapped);
             // A loss of power may take the end of the journal, and a job that is started by hand needs its files all
             // the same.
-            Copies::of_draft(folder).take(pins.files.marks.iter().filter(|mark| updated.contains(&mark.id)));
-        })?;
+            let marks = pins.files.marks.iter().filter(|mark| !scratch::has(scratch.as_slice(), &mark.path));
+            Copies::of_draft(folder).take(marks.filter(|mark| updated.contains(&mark.id)));
+            scratch::save_draft(scratch.as_ref(), folder)
+        })??;
         Ok(pins)
     }
 

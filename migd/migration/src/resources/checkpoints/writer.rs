@@ -188,6 +188,7 @@ fn write(task: Task, journal: String) -> Result<Written, String> {
         journal,
         home_journal,
         input,
+        scratch: destination.scratch.clone(),
         ..Manifest::default()
     };
     let (checkpoint, chain) = draft.commit(manifest, &earlier).map_err(unwritable)?;

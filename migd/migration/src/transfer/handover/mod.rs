@@ -15,15 +15,13 @@
 //! calls the change off by closing that socket.
 
 mod receiving;
-mod scratch;
 mod sending;
 
 use checkpoint::cli::handover::Carrier;
-use checkpoint::image::codec;
+use checkpoint::image::codec::{read_framed as hear, write_framed as tell};
 use cluster_key::ClusterKey;
-use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
-use std::io::{self, ErrorKind, Read, Write};
+use std::io::{self, ErrorKind};
 use std::net::TcpStream;
 use std::os::fd::AsFd;
 use std::os::unix::net::UnixStream;
@@ -142,20 +140,6 @@ impl LinkSink for Sink {
         self.queue.end(&why);
         self.credits.end();
     }
-}
-
-/// Writes a message behind its length.
-fn tell(out: &mut impl Write, message: &impl Serialize) -> io::Result<()> {
-    let body = codec::encode(message).map_err(io::Error::other)?;
-    out.write_all(&[&(body.len() as u32).to_le_bytes()[..], &body].concat())
-}
-
-fn hear<T: DeserializeOwned>(from: &mut impl Read) -> io::Result<T> {
-    let (mut length, mut body) = ([0; 4], Vec::new());
-    from.read_exact(&mut length)?;
-    // Memory is taken as the bytes come.
-    from.take(u64::from(u32::from_le_bytes(length)).min(codec::LIMIT as u64)).read_to_end(&mut body)?;
-    codec::decode(&body).map_err(io::Error::other)
 }
 
 /// Sets how long a connection waits. Its handshake has left it without a limit.

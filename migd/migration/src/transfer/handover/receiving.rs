@@ -1,7 +1,7 @@
 //! The new home's end: places the rounds in tasks that it has made ahead, rebuilds the job in them, and takes the offer.
 
 use super::{Briefing, EPOCH, Opening, PATIENCE, RUNS, Sink, TAKEN, Terms, Word};
-use super::{hear, limit, rename_offer, scratch, tell};
+use super::{hear, limit, rename_offer, tell};
 use crate::error::MoveError;
 use crate::transfer::commit::offer::{NewAction, NewEvent, NewHome};
 use crate::transfer::target::arrivals::{Arrival, Arrivals};
@@ -13,6 +13,7 @@ use checkpoint::image::stream::StreamReader;
 use checkpoint::restore::standalone::Restored;
 use checkpoint::restore::standalone::ahead::{make_root, rebuild};
 use checkpoint::restore::{FileSource, ahead};
+use checkpoint::series::scratch;
 use linux::time_namespace::clocks_ns;
 use machine::intake::NO_ROOM;
 use std::io::{self, BufReader, Write};
@@ -83,7 +84,7 @@ impl Receiver {
         link.close();
         inbound.end("the rounds are over");
 
-        let copied = scratch::receive(&self.terms.scratch, &mut self.control)?;
+        let copied = scratch::tree::receive(&self.terms.scratch, &mut self.control)?;
         let mut stream = StreamReader::new(&mut self.control).context("receiving the image")?;
         let mut images = stream.states().context("receiving the states")?;
         fit_files(&mut images, &self.terms.scratch).map_err(anyhow::Error::msg)?;

@@ -1,7 +1,7 @@
 //! The old home's end: sends the memory in rounds, then the frozen job, and offers it.
 
 use super::{Briefing, EPOCH, FROZEN, OFFER, Opening, PATIENCE, REFUSED, RUNS, SILENT, Sink, Terms, Word};
-use super::{hear, limit, scratch, take_back, tell};
+use super::{hear, limit, take_back, tell};
 use crate::resources::folders::caches;
 use crate::transfer::commit::offer::{OldAction, OldEvent, OldHome};
 use crate::transfer::source::candidates::Candidate;
@@ -10,6 +10,7 @@ use anyhow::{Context, anyhow, bail, ensure};
 use api::move_options::{Manner, PostCopy};
 use checkpoint::cli::handover::Departing;
 use checkpoint::restore::ahead::fitting;
+use checkpoint::series::scratch;
 use checkpoint::tracee::Tracee;
 use linux::time_namespace::{Offsets, clocks_ns};
 use std::collections::BTreeMap;
@@ -154,7 +155,7 @@ impl Sender {
         pids.iter().zip(&mut job.images).try_for_each(|(&pid, image)| memory.find_guards(pid, image))?;
         limit(&self.socket, PATIENCE + crate::time_for(pids.len()))?;
         let mut control = BufWriter::with_capacity(64 << 10, &mut self.control);
-        scratch::send(&self.terms.scratch, &mut control)?;
+        scratch::tree::send(&self.terms.scratch, &mut control)?;
         job.write(&mut control, &carried).map_err(anyhow::Error::msg)?;
         control.flush()?;
         self.agreed.recv().context("the change was called off")?;
