@@ -119,6 +119,25 @@ fn a_job_that_has_gone_on_from_a_checkpoint_gets_further_ones() {
 }
 
 #[test]
+fn a_restored_guest_gets_checkpoints_after_the_end_of_its_restorer() {
+    let lab = still_lab!(2);
+    lab.put("threads.py", include_str!("../../../programs/recovery/homes/threads.py"));
+    let script = "cd /srv; mosrun --detach -J count -o log python3 threads.py; until [ -s log ]; do sleep 0.02; done
+        mosctl checkpoint job:count --to first; mosctl kill job:count; mosctl wait job:count; pkill python3
+        while pgrep python3; do sleep 0.02; done
+        mosrun --detach -o /dev/null -e said -A 200ms -N 99 -C later -R first; until grep again said; do sleep 0.02; done";
+    lab.sh("node1", script).ok();
+    lab.migrate("count", "node2");
+    let count = || lab.sh("node1", "ls /srv/later/*/*.json | wc -l").ok();
+    lab.sh("node1", "pkill -KILL -x migckpt; while pgrep -x migckpt; do sleep 0.02; done").ok();
+    lab.until("node1", &format!("[ $(ls /srv/later/*/*.json | wc -l) -gt $(({} + 1)) ]", count().trim()));
+    lab.kill_host_shepherds("node2");
+    lab.await_restart();
+    lab.until("node1", "cd /srv; touch end; ! pgrep python3");
+    lab.sh("node1", "cd /srv; grep '^[0-9]' log | awk '$1 != NR { exit 1 }'").ok();
+}
+
+#[test]
 fn a_shepherd_does_not_take_a_restored_process_for_its_own() {
     require_labs!();
     let lab = lab(1);

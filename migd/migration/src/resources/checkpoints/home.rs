@@ -150,8 +150,8 @@ impl Checkpoints {
         let (host, first) = match &job.place {
             Place::Home => return self.checkpoint_here(job, id, destination, earlier, wish),
             Place::Away(away) => {
-                if let Some(why) =
-                    Subject::of(job.args.pid).and_then(|subject| subject.outsider(&away.pids()))
+                // A restorer above the processes may have ended.
+                if let Some(why) = Subject::of(job.top.pid).and_then(|subject| subject.outsider(&away.pids()))
                 {
                     return Err(why);
                 }

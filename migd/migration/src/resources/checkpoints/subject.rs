@@ -42,12 +42,9 @@ impl Subject {
                 return Some(format!("process {pid} is in another {name} namespace (a container?)"));
             }
         }
-        let clocks = Offsets::of(self.pid).ok();
-        let differs = |pid: &&i32| Offsets::of(**pid).is_ok_and(|own| Some(own) != clocks);
-        let pid = pids.iter().find(differs)?;
-        Some(format!(
-            "the clocks of process {pid} are not those of process {} (another time namespace)",
-            self.pid
-        ))
+        let mut clocks = pids.iter().filter_map(|&pid| Some((pid, Offsets::of(pid).ok()?)));
+        let (first, usual) = clocks.next()?;
+        let (pid, _) = clocks.find(|(_, own)| *own != usual)?;
+        Some(format!("the clocks of process {pid} are not those of process {first} (another time namespace)"))
     }
 }
