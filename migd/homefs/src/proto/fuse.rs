@@ -182,9 +182,12 @@ impl GetattrIn {
 }
 
 impl OpenIn {
-    /// Whether the file is opened to be executed (`__FMODE_EXEC`, include/linux/fs.h).
+    /// The flag of an open by execve(2) (`__FMODE_EXEC`, include/linux/fs.h).
+    pub const EXECUTES: u32 = 0o40;
+
+    /// Whether the file is opened to be executed.
     pub fn executes(&self) -> bool {
-        self.flags & 0o40 != 0
+        self.flags & OpenIn::EXECUTES != 0
     }
 
     /// Whether the open needs the right to write.

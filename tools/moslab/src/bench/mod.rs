@@ -87,6 +87,9 @@ pub struct BenchArgs {
     /// A folder for PYTHONPATH that has numpy, for `shared`; tests/setup makes target/programs/numpy
     #[arg(long, value_name = "DIR")]
     numpy: Option<std::path::PathBuf>,
+    /// An environment of conda that has Python and numpy, for `shared`
+    #[arg(long, value_name = "DIR")]
+    conda: Option<std::path::PathBuf>,
 }
 
 /// Runs the benchmark.
@@ -94,8 +97,13 @@ pub fn main(arguments: &BenchArgs) -> Result<u8> {
     let place = Place::new(&arguments.name)?;
     let plan = Plan::new(arguments.short, arguments.repeat, arguments.sizes.clone(), arguments.rates.clone());
     let link_mbit_per_s = arguments.network.as_deref().and_then(plan::mbit_per_s);
-    let plan =
-        Plan { package: arguments.package.clone(), numpy: arguments.numpy.clone(), link_mbit_per_s, ..plan };
+    let plan = Plan {
+        package: arguments.package.clone(),
+        numpy: arguments.numpy.clone(),
+        conda: arguments.conda.clone(),
+        link_mbit_per_s,
+        ..plan
+    };
     let mut topics = Topic::value_variants().to_vec();
     topics.retain(|topic| arguments.only.is_empty() || arguments.only.contains(topic));
     topics.sort_by_key(|topic| topic.lab());

@@ -113,6 +113,8 @@ pub struct Plan {
     pub package: Option<std::path::PathBuf>,
     /// A folder for `PYTHONPATH` that has numpy.
     pub numpy: Option<std::path::PathBuf>,
+    /// An environment of conda that has Python and numpy.
+    pub conda: Option<std::path::PathBuf>,
     /// The rate of the links, if they have one.
     pub link_mbit_per_s: Option<f64>,
 }
@@ -136,6 +138,7 @@ impl Plan {
             link_mib,
             package: None,
             numpy: None,
+            conda: None,
             link_mbit_per_s: None,
         }
     }

@@ -3,7 +3,7 @@
 //! Each ends with the lease on its attributes or contents. Only files that were read, and never locked, are kept.
 
 use crate::proto::Opened;
-use crate::proto::fuse::InHeader;
+use crate::proto::fuse::{InHeader, OpenIn};
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
@@ -18,7 +18,7 @@ pub type Opener = ((u32, u32), u32);
 
 /// The opener of a request with these flags.
 pub fn opener_of(header: &InHeader, flags: u32) -> Opener {
-    (header.user(), flags & (libc::O_APPEND | libc::O_NOATIME | libc::O_SYNC) as u32)
+    (header.user(), flags & ((libc::O_APPEND | libc::O_NOATIME | libc::O_SYNC) as u32 | OpenIn::EXECUTES))
 }
 
 /// The files by their nodes and handles.

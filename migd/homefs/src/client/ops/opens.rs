@@ -26,7 +26,7 @@ pub fn open(call: &Call<'_>) -> Answer<()> {
     if open.writes() && repeat::at_home_if_delegated(call) {
         return Ok(());
     }
-    let opener = (!open.writes() && !open.executes()).then(|| opener_of(&call.header, open.flags));
+    let opener = (!open.writes()).then(|| opener_of(&call.header, open.flags));
     let (is_folder, may_know) = (call.header.opcode == op::OPENDIR, call.may_know());
     // The list comes with the open.
     let lacks_list = is_folder && may_know && view.cache.list(node).is_none();
@@ -34,7 +34,7 @@ pub fn open(call: &Call<'_>) -> Answer<()> {
     let opened = match view.openings.open(call).or_else(kept) {
         Some(opened) => opened,
         None => {
-            let prefetches = may_know && !is_folder && opener.is_some();
+            let prefetches = may_know && !is_folder && opener.is_some() && !open.executes();
             let walks = match prefetches {
                 true => view.libraries.take_walks().unwrap_or_else(|| view.cache.miss_open(node)),
                 false => Vec::new(),

@@ -74,8 +74,9 @@ pub fn open(call: &mut Call<'_>, open: OpenIn) -> Answer<Done> {
     if open.writes() && is_kept_at_home(call, &node)? {
         return Ok(Done::Now(Outcome::InMemory));
     }
-    // Each start of a program comes home, where it keeps writers away.
-    let is_reusable = !open.writes() && !open.executes();
+    // Each start of a program comes home, where it keeps writers away. The kernel does not keep them from the program's loader.
+    let is_program = open.executes() && !shared.path_of(node.fd()?).is_ok_and(|path| is_loader(&path));
+    let is_reusable = !open.writes() && !is_program;
     let lease = is_reusable.then(|| shared.leases.begin(&node, Object::attributes(node.id))).flatten();
     if open.executes() {
         attributes::check_access(call, &node, AccessFlags::X_OK)?;
@@ -90,7 +91,13 @@ pub fn open(call: &mut Call<'_>, open: OpenIn) -> Answer<Done> {
         },
     };
     let program = open.executes().then(|| ProgramHold::take(file.as_fd())).transpose()?;
-    Ok(Done::Now(Outcome::Opened(add(call, &node, (file, program), lease, SMALL)?)))
+    Ok(Done::Now(Outcome::Opened(add(call, &node, (file, program.filter(|_| is_program)), lease, SMALL)?)))
+}
+
+/// Whether a file is the system's dynamic loader, which execve(2) opens like a program (ld.so(8)).
+fn is_loader(path: &std::path::Path) -> bool {
+    let name = path.file_name().and_then(|name| name.to_str()).unwrap_or_default();
+    is_installed(path) && name.starts_with("ld-") && name.contains(".so")
 }
 
 /// Opens a file that a guest is likely to read. `room`: the bytes of contents that the reply can still take.

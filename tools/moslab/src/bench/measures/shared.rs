@@ -13,10 +13,13 @@ use std::process::Command;
 const WANTED: f64 = 1.2;
 
 const PREPARE: &str = "cp -a /srv/tree . && tar cf tree.tar --exclude .git tree && head -n 100 /srv/program.c >small.c \
-    && { [ ! -d /srv/numpy ] || { cp -a /srv/numpy . && python3 -m compileall -q numpy; }; } && sync -f .";
+    && { [ ! -d /srv/numpy ] || { cp -a /srv/numpy . && python3 -m compileall -q numpy; }; } \
+    && { [ ! -d /srv/conda ] || cp -a /srv/conda .; } && sync -f .";
+/// The case whose locks home holds.
+const LOCKING: &str = "sqlite3";
 
-/// The program that each case needs, its name, and its command.
-const CASES: [(&str, &str, &str); 6] = [
+/// The program or the option that each case needs, its name, and its command.
+const CASES: [(&str, &str, &str); 7] = [
     (
         "perl",
         "small files",
@@ -30,27 +33,37 @@ const CASES: [(&str, &str, &str); 6] = [
         "seq -f 'insert into t values (%g);' $((COUNT / 50)) | sqlite3 -cmd 'create table t (n)' out && rm out",
     ),
     ("cc", "cc -O2", "cc -O2 -c small.c -o out && rm out"),
-    ("python3", "import numpy", "PYTHONPATH=numpy python3 -c 'import numpy'"),
+    ("conda", "import numpy, conda's Python", "conda/bin/python -c 'import numpy'"),
+    ("numpy", "import numpy, home's Python", "PYTHONPATH=numpy python3 -c 'import numpy'"),
 ];
+
+/// The time of some cases away, and home's part in them.
+#[derive(Default)]
+struct Cost {
+    time_ms: f64,
+    cpu_ms: f64,
+    bytes: u64,
+}
 
 pub fn measure(session: &Session<'_>) -> Result<Measure> {
     let mut measure =
         Measure::new(Topic::Shared, "work in a shared folder, in a shell that has done it before");
     balancer::prepare(session)?;
-    if let Some(numpy) = &session.plan.numpy {
-        let copied = Command::new("cp").arg("-aT").args([numpy, &session.cluster.file("numpy")]).status()?;
-        ensure!(copied.success(), "{} cannot be copied", numpy.display());
+    let given = [("numpy", &session.plan.numpy), ("conda", &session.plan.conda)];
+    for (option, folder) in given.iter().filter_map(|(option, folder)| Some((option, folder.as_ref()?))) {
+        let copied = Command::new("cp").arg("-aT").args([folder, &session.cluster.file(option)]).status()?;
+        ensure!(copied.success(), "{} cannot be copied", folder.display());
     }
     let inside = |command: &str| format!("cd {SHARED} && {command}");
     Worker::shell(session.cluster, 1)?.time(&inside(PREPARE))?;
-    let (mut time_ms, mut cpu_ms, mut bytes) = (0.0, 0.0, 0);
-    for (program, name, command) in CASES {
-        if !balancer::has(session, program)? {
-            session.skip(Topic::Shared, name, format!("there is no {program}"));
-            continue;
-        }
-        if program == "python3" && session.plan.numpy.is_none() {
-            session.skip(Topic::Shared, name, "no folder was named with --numpy".into());
+    let mut costs = [("all but sqlite3", Cost::default()), (LOCKING, Cost::default())];
+    for (need, name, command) in CASES {
+        let lack = match given.iter().find(|(option, _)| *option == need) {
+            Some((_, folder)) => folder.is_none().then(|| format!("no folder was named with --{need}")),
+            None => (!balancer::has(session, need)?).then(|| format!("there is no {need}")),
+        };
+        if let Some(lack) = lack {
+            session.skip(Topic::Shared, name, lack);
             continue;
         }
         let command = inside(command);
@@ -58,12 +71,15 @@ pub fn measure(session: &Session<'_>) -> Result<Measure> {
         let (mut shell, command) = (Worker::shell(session.cluster, 2)?, filled(session, &command));
         shell.time(&command)?;
         let before = (cpu_beside_ms(session.cluster, 0), traffic(session)?);
-        time_ms += shell.time(&command)?;
-        cpu_ms += cpu_beside_ms(session.cluster, 0) - before.0;
-        bytes += traffic(session)? - before.1;
+        let (_, cost) = &mut costs[usize::from(need == LOCKING)];
+        cost.time_ms += shell.time(&command)?;
+        cost.cpu_ms += cpu_beside_ms(session.cluster, 0) - before.0;
+        cost.bytes += traffic(session)? - before.1;
     }
-    measure.show("home's CPU time ÷ the time of all these away", Some(cpu_ms / time_ms));
-    measure.show("home's traffic for them, KiB", Some(bytes as f64 / 1024.0));
+    for (cases, cost) in costs.into_iter().filter(|(_, cost)| cost.time_ms > 0.0) {
+        measure.show(format!("home's CPU time ÷ the time away, {cases}"), Some(cost.cpu_ms / cost.time_ms));
+        measure.show(format!("home's traffic, {cases}, KiB"), Some(cost.bytes as f64 / 1024.0));
+    }
     Ok(measure)
 }
 
