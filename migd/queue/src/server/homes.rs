@@ -132,22 +132,41 @@ impl Server {
                 self.nodes[next.node].send(Order::Run(next.serial, RunOrder::CallOff));
                 None
             }
-            (left, false, Some(end)) => {
-                // The originals are killed when their copies run, and the lost node may have had those.
-                let was_killed =
-                    |left: &&mut End| matches!(left.exit, Some(Exit::Signal(9) | Exit::Code(137)));
-                if let Some(left) = left.as_mut().filter(was_killed).filter(|_| end.cause == Cause::Lost) {
-                    (left.cause, left.exit, left.note) = (Cause::Lost, None, end.note.clone());
-                }
-                let next = next.serial;
+            (_, false, Some(end)) => {
+                let (next, lost) =
+                    (next.serial, (end.cause == Cause::Lost).then(|| self.nodes[next.node].name.clone()));
+                self.change_task(serial, |task| task.lost_home = lost);
                 self.stay(serial, next)
             }
             (None, ..) => None,
         }
     }
 
+    /// The true end of a run. Its originals are killed when their copies run, and a lost node may have had those.
+    pub(super) fn lost_at_next_home(&self, serial: Serial, end: End) -> End {
+        let lost = || {
+            let run = self
+                .runs
+                .get(&serial)
+                .filter(|_| matches!(end.exit, Some(Exit::Signal(9) | Exit::Code(137))))?;
+            self.jobs.get(run.job)?.live.get(&run.index)?.lost_home.as_ref()
+        };
+        match lost().filter(|_| end.cause == Cause::Exited) {
+            Some(node) => {
+                End { cause: Cause::Lost, exit: None, note: Some(format!("it was lost with {node}")), ..end }
+            }
+            None => end,
+        }
+    }
+
+    /// Takes a launcher's word that no other node has taken a run.
+    pub(super) fn hear_stayed(&mut self, serial: Serial, next: Serial) {
+        self.stay(serial, next);
+        self.change_task(serial, |task| _ = task.lost_home.take_if(|_| task.offered == next));
+    }
+
     /// Leaves a run at its home, unless another change than that to `next` is under way.
-    pub(super) fn stay(&mut self, serial: Serial, next: Serial) -> Option<()> {
+    fn stay(&mut self, serial: Serial, next: Serial) -> Option<()> {
         let run = self.runs.get_mut(&serial)?;
         let next = run.next.take_if(|own| own.serial == next)?;
         run.shares.truncate(1);
@@ -167,7 +186,7 @@ impl Server {
         self.runs.insert(next.serial, run);
         self.change_task(next.serial, |task| {
             (task.serial, task.next_home, task.shares[0].node) = (next.serial, None, name.clone());
-            (task.home, task.cpu_ms) = (name, task.cpu_ms + left.cpu_ms);
+            (task.home, task.lost_home, task.cpu_ms) = (name, None, task.cpu_ms + left.cpu_ms);
             task.peak_bytes = task.peak_bytes.max(left.peak_bytes);
         });
         let record = &self.jobs.get(id)?.record;

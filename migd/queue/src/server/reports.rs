@@ -28,7 +28,7 @@ impl Server {
                 }
             }
             Report::Run(serial, RunReport::Leaves(refusers)) => self.find_home(serial, &refusers),
-            Report::Run(serial, RunReport::Stayed(next)) => drop(self.stay(serial, next)),
+            Report::Run(serial, RunReport::Stayed(next)) => self.hear_stayed(serial, next),
             Report::Run(serial, RunReport::Arrived) => drop(self.hear_next_home(serial, true, None)),
             Report::Echo => self.nodes[node].send(Order::Echo),
             Report::Run(serial, RunReport::Outgrown(bytes)) => self.grow(serial, node, bytes),

@@ -233,6 +233,7 @@ impl Server {
             running_since_ms: since_ms,
             is_saved: false,
             next_home: None,
+            lost_home: None,
             ..earlier
         };
         self.runs.insert(part.serial, Run::of(&job.record, index, &task, &mut self.nodes, self.now_ms));
@@ -262,7 +263,7 @@ impl Server {
         let is_over = at == 0 || end.cause != Cause::Stopped;
         run.parts[at].1 = Some(end);
         match run.end() {
-            Some(end) => self.end_run(serial, end),
+            Some(end) => self.end_run(serial, self.lost_at_next_home(serial, end)),
             None if is_over => run.order(&self.nodes, &RunOrder::Stop { at_once: true }),
             None => {}
         }

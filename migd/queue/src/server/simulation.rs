@@ -1,5 +1,5 @@
-//! Runs the server with its real database against model launchers, while servers, links, nodes and commits fail at random.
-//! `QUEUE_SEEDS` chooses the number of runs.
+//! Runs the server with its real database against model launchers, while jobs change their homes, and servers, links, nodes and commits
+//! fail at random. `QUEUE_SEEDS` chooses the number of runs.
 
 use super::disk::{Disk, write_one};
 use super::{Answer, Client, Event, Rules, Server, service};
@@ -20,21 +20,78 @@ const CPUS: u32 = 2;
 #[derive(Default)]
 struct Launcher {
     runs: BTreeMap<Serial, Held>,
+    /// The run that is about to leave, with the orders that wait for it.
+    leaving: Option<(Serial, Change, Vec<RunOrder>)>,
+    /// The expected runs whose processes are being rebuilt.
+    arriving: BTreeSet<Serial>,
     /// The orders and the reports that are on their way.
     link: Option<(mpsc::UnboundedReceiver<Order>, VecDeque<Report>)>,
 }
 
+/// The phase of a change at the old home. The later ones have the new home and the run's serial there.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Change {
+    Asked,
+    Named(usize, Serial),
+    Offered(usize, Serial),
+    /// The originals are still to be killed.
+    Taken,
+}
+
 impl Launcher {
+    /// The runs whose processes are the job.
     fn running(&self) -> impl Iterator<Item = &Held> {
-        self.runs.values().filter(|run| run.end.is_none())
+        let has_left = |run: &Held| matches!(self.leaving, Some((serial, Change::Taken, _)) if serial == run.part.serial);
+        self.runs.values().filter(move |run| run.end.is_none() && !run.is_moving && !has_left(run))
+    }
+
+    fn expects(&self, serial: Serial) -> bool {
+        self.runs.get(&serial).is_some_and(|run| run.is_moving && run.end.is_none())
+    }
+
+    fn report(&mut self, serial: Serial, report: RunReport) {
+        self.link
+            .iter_mut()
+            .zip([report])
+            .for_each(|((_, reports), report)| reports.push_back(Report::Run(serial, report)));
+    }
+
+    fn obey(&mut self, serial: Serial, order: RunOrder) {
+        let is_stop = matches!(order, RunOrder::Stop { .. });
+        if self.expects(serial) {
+            if is_stop || !self.arriving.contains(&serial) {
+                self.end(serial, Cause::Unfit, None);
+            }
+            return;
+        }
+        let runs = self.running().any(|run| run.part.serial == serial);
+        match (self.leaving.as_mut().filter(|(own, ..)| *own == serial), order) {
+            (Some((_, change @ Change::Asked, _)), RunOrder::Rehome(Ok((name, next)))) => {
+                *change = Change::Named(NODES.iter().position(|node| *node == name).expect("a node"), next)
+            }
+            (Some((_, Change::Asked, _)), RunOrder::Rehome(Err(_))) => self.let_go(),
+            (Some((_, change, later)), order) => {
+                later.push(order);
+                if is_stop && *change == Change::Asked {
+                    self.let_go();
+                }
+            }
+            (None, RunOrder::Stop { .. }) => self.end(serial, Cause::Stopped, None),
+            (None, RunOrder::Rehome(Ok((_, next)))) if runs => self.report(serial, RunReport::Stayed(next)),
+            (None, _) => {}
+        }
+    }
+
+    /// Ends the hold of a run.
+    fn let_go(&mut self) {
+        let Some((serial, _, later)) = self.leaving.take() else { return };
+        later.into_iter().for_each(|order| self.obey(serial, order));
     }
 
     fn end(&mut self, serial: Serial, cause: Cause, exit: Option<Exit>) {
         let Some(run) = self.runs.get_mut(&serial).filter(|run| run.end.is_none()) else { return };
         let end = run.end.insert(End { cause, exit, ..End::default() }).clone();
-        self.link
-            .iter_mut()
-            .for_each(|(_, reports)| reports.push_back(Report::Run(serial, RunReport::Ended(end.clone()))));
+        self.report(serial, RunReport::Ended(end));
     }
 }
 
@@ -71,6 +128,8 @@ struct World {
     /// The tasks that have ended with status 0, unless that was lost with a node.
     completed: BTreeSet<TaskId>,
     numbers: BTreeMap<u64, TaskId>,
+    /// How many runs have got another home.
+    arrivals: u32,
 }
 
 impl World {
@@ -142,6 +201,9 @@ impl World {
 
     fn reboot(&mut self, node: usize) {
         self.cut(node);
+        if let Some((_, Change::Offered(to, next), _)) = self.launchers[node].leaving.take() {
+            self.decide(to, next);
+        }
         // The end of a task is known when all of its parts have been heard of.
         for run in std::mem::take(&mut self.launchers[node].runs).into_values() {
             self.completed.remove(&run.part.placement.task);
@@ -161,7 +223,12 @@ impl World {
         let report = reports.pop_front();
         match orders.try_recv() {
             Ok(Order::Start(part)) => self.start(node, *part),
-            Ok(Order::Run(serial, RunOrder::Stop { .. })) => launcher.end(serial, Cause::Stopped, None),
+            Ok(Order::Expect(part)) => {
+                launcher
+                    .runs
+                    .insert(part.serial, Held { part: *part, ran_ms: 0, is_moving: true, end: None });
+            }
+            Ok(Order::Run(serial, order)) => launcher.obey(serial, order),
             Ok(Order::Forget(serial)) => launcher.runs.retain(|own, run| *own != serial || run.end.is_none()),
             _ => {}
         }
@@ -189,11 +256,75 @@ impl World {
         assert!(cpus <= CPUS, "{task} overcommits {}", NODES[node]);
     }
 
+    /// Has a new home take its offer, or fail. Returns whether the job runs there.
+    fn decide(&mut self, to: usize, next: Serial) -> bool {
+        let launcher = &mut self.launchers[to];
+        if !launcher.expects(next) || self.random.random_ratio(1, 4) {
+            launcher.end(next, Cause::Unfit, None);
+            return false;
+        }
+        launcher.runs.entry(next).and_modify(|run| run.is_moving = false);
+        launcher.report(next, RunReport::Arrived);
+        self.arrivals += 1;
+        true
+    }
+
+    /// Takes the next step of a node's change of home, or begins one.
+    fn change_home(&mut self, node: usize, may_begin: bool) {
+        let (launcher, gives_up) = (&mut self.launchers[node], self.random.random_ratio(1, 20));
+        let Some((serial, change, _)) = launcher.leaving else {
+            let serial = launcher
+                .running()
+                .find(|run| run.part.placement.shares.len() == 1)
+                .map(|run| run.part.serial);
+            launcher.leaving = serial.filter(|_| may_begin).map(|serial| (serial, Change::Asked, Vec::new()));
+            return;
+        };
+        let next_phase = match change {
+            Change::Asked if gives_up => None,
+            Change::Asked => return launcher.report(serial, RunReport::Leaves(Vec::new())),
+            Change::Named(to, next) if self.launchers[to].expects(next) => {
+                self.launchers[to].arriving.insert(next);
+                Some(Change::Offered(to, next))
+            }
+            Change::Named(..) if gives_up => None,
+            Change::Named(..) => return,
+            Change::Offered(to, next) => self.decide(to, next).then_some(Change::Taken),
+            Change::Taken => {
+                self.launchers[node].end(serial, Cause::Exited, Some(Exit::Signal(9)));
+                None
+            }
+        };
+        let launcher = &mut self.launchers[node];
+        match (next_phase, change) {
+            (Some(phase), _) => {
+                return launcher.leaving.iter_mut().for_each(|(_, change, _)| *change = phase);
+            }
+            // A daemon that is killed does not say that the run has stayed.
+            (None, Change::Named(_, next) | Change::Offered(_, next)) if self.random.random_ratio(3, 4) => {
+                launcher.report(serial, RunReport::Stayed(next))
+            }
+            (None, _) => {}
+        }
+        launcher.let_go();
+    }
+
+    /// Has a launcher stop waiting for the runs that nobody brings.
+    fn time_out(&mut self, node: usize) {
+        let launcher = &mut self.launchers[node];
+        let idle = launcher
+            .runs
+            .keys()
+            .filter(|serial| launcher.expects(**serial) && !launcher.arriving.contains(serial));
+        Vec::from_iter(idle.copied()).into_iter().for_each(|serial| launcher.end(serial, Cause::Unfit, None));
+    }
+
     fn finish(&mut self, node: usize) {
         let launcher = &mut self.launchers[node];
+        let held = launcher.leaving.as_ref().map(|(serial, ..)| *serial);
         let Some((serial, task)) = launcher
             .running()
-            .find(|run| run.part.share == 0)
+            .find(|run| run.part.share == 0 && Some(run.part.serial) != held)
             .map(|run| (run.part.serial, run.part.placement.task))
         else {
             return;
@@ -217,6 +348,8 @@ impl World {
             12..15 => self.tell(Event::Members(NODES.map(String::from).into(), true)),
             15..40 => self.finish(node),
             40..70 => self.write(has_faults),
+            70 => self.time_out(node),
+            71..90 => self.change_home(node, has_faults),
             _ => self.deliver(node),
         }
     }
@@ -242,6 +375,7 @@ impl World {
 #[test]
 fn no_task_is_lost_runs_twice_or_overcommits_a_node() {
     let seeds = std::env::var("QUEUE_SEEDS").map_or(100, |text| text.parse().expect("a number"));
+    let mut arrivals = 0;
     for seed in 0..seeds {
         println!("seed {seed}");
         let folder = tempfile::tempdir_in("/dev/shm").expect("a folder");
@@ -257,9 +391,12 @@ fn no_task_is_lost_runs_twice_or_overcommits_a_node() {
             cancelled: BTreeSet::new(),
             completed: BTreeSet::new(),
             numbers: BTreeMap::new(),
+            arrivals: 0,
         };
         (0..1000).for_each(|_| world.step(true));
         (0..5000).for_each(|_| world.step(false));
         world.judge();
+        arrivals += u64::from(world.arrivals);
     }
+    assert!(arrivals > seeds / 2, "only {arrivals} changes of home");
 }

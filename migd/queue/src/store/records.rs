@@ -93,6 +93,9 @@ pub struct TaskRecord {
     /// The node whose launcher expects it, and may have it already.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub next_home: Option<String>,
+    /// A next home that was lost when it may have had the run, until the run's launcher has said that it has stayed.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub lost_home: Option<String>,
     /// The last serial under which another launcher was to expect it.
     #[serde(skip_serializing_if = "is_zero")]
     pub offered: Serial,
