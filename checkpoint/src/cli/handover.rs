@@ -13,7 +13,9 @@ use crate::inspect::ties::is_installed;
 use crate::inspect::{self, Blocker, Rules};
 use crate::restore::standalone::Numbers;
 use crate::series::scratch;
+use crate::tracee::recover_offered;
 use crate::tracee::siginfo::signal_number;
+use linux::proc::status::Status;
 use linux::ptrace::peek_siginfo;
 use linux::renumbering::{Renumbered, Stamp};
 use std::collections::BTreeMap;
@@ -50,6 +52,14 @@ fn path(bytes: &[u8]) -> &Path {
     Path::new(OsStr::from_bytes(bytes))
 }
 
+/// Whether the job that begins with a process lives, and is in the hands of neither end.
+pub fn runs_here(first: i32) -> bool {
+    let is_end = |pid: i32| linux::proc::text(pid, "comm").is_ok_and(|name| name == "migckpt\n");
+    let root = own_pids::restored_by(first);
+    let tracer = Status::read(root).ok().and_then(|status| status.decimal("TracerPid"));
+    tracer.is_some_and(|tracer| !is_end(tracer as i32)) && !is_end(root) && inspect::tree::lives(root)
+}
+
 /// Carries out `migckpt hand-over`.
 pub(super) fn hand_over(pid: i32, carrier: &Carrier) -> Result<ExitCode, Failure> {
     let send = |pid: i32| {
@@ -65,10 +75,26 @@ pub(super) fn hand_over(pid: i32, carrier: &Carrier) -> Result<ExitCode, Failure
         let _held = Interrupt::hold().map_err(|errno| refusal(errno.to_string()))?;
         (carrier.send)(pid).map(|()| ExitCode::SUCCESS).map_err(refusal)
     };
-    let (pid, here) = (own_pids::restored_by(pid), |pid: i32| worker::run(pid, || send(pid)));
+    beside_job(pid, |pid| worker::run(pid, || send(pid)))
+}
+
+/// Carries out `migckpt hand-over --thaw`. A stub's journal has the TIDs that its tracer knew, so this works in the same namespaces.
+pub(super) fn thaw(pid: i32) -> Result<ExitCode, Failure> {
+    beside_job(pid, |pid| {
+        let all = inspect::tree::descendants(pid).into_iter().rev();
+        let failed = all.filter_map(|pid| recover_offered(pid).err().filter(|_| inspect::tree::lives(pid)));
+        let why = Vec::from_iter(failed.map(|error| error.to_string()));
+        let (what, next) = ("the job may stand still".into(), "end it, and start it again".into());
+        if why.is_empty() { Ok(ExitCode::SUCCESS) } else { Err(Failure { exit: FAILED, what, why, next }) }
+    })
+}
+
+/// Does `work` on the root of the job that begins with a process, in the namespaces that a restore has given to it.
+fn beside_job(pid: i32, work: impl FnOnce(i32) -> Result<ExitCode, Failure>) -> Result<ExitCode, Failure> {
+    let pid = own_pids::restored_by(pid);
     match own_pids::Namespaces::of(pid) {
-        Some(namespaces) => namespaces.enter(here).map(ExitCode::from),
-        None => here(pid),
+        Some(namespaces) => namespaces.enter(work).map(ExitCode::from),
+        None => work(pid),
     }
 }
 

@@ -60,6 +60,9 @@ enum Verb {
     HandOver {
         /// Its first process
         pid: i32,
+        /// Only let the job go on, which such a command has left frozen. Its offer must have been taken back
+        #[arg(long)]
+        thaw: bool,
     },
     /// Add a copy of their scratch to the image of processes that have ended, for the queue
     #[command(hide = true)]
@@ -80,7 +83,8 @@ pub fn main(carrier: &handover::Carrier) -> ExitCode {
     let result = match arguments.verb {
         Verb::Dump(arguments) => dump::run(&arguments),
         Verb::Restore(arguments) => restore::run(&arguments, carrier),
-        Verb::HandOver { pid } => handover::hand_over(pid, carrier),
+        Verb::HandOver { pid, thaw: false } => handover::hand_over(pid, carrier),
+        Verb::HandOver { pid, thaw: true } => handover::thaw(pid),
         Verb::KeepScratch(arguments) => scratch::keep(&arguments).map(|()| ExitCode::SUCCESS),
         Verb::Run(arguments) => run::run(&arguments),
         Verb::Recover(arguments) => recover::run(&arguments).map(|()| ExitCode::SUCCESS),

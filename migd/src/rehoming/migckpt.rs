@@ -21,16 +21,22 @@ pub struct Migckpt {
     reasons: Vec<String>,
 }
 
+/// The command with these words.
+pub fn command(owner: &Owner, words: &[&str]) -> std::process::Command {
+    let mut command = std::process::Command::new(api::beside("migckpt"));
+    command.args(words).env_clear().current_dir("/");
+    linux::fork::in_own_session(&mut command);
+    linux::fork::as_user(&mut command, owner.uid, owner.gid, &owner.groups);
+    command
+}
+
 /// Starts the command.
 pub fn start(owner: &Owner, words: &[&str], stdout: Stdio) -> Result<(Child, UnixStream), String> {
     let start = || {
         let (ours, theirs) = UnixStream::pair()?;
         let theirs = OwnedFd::from(theirs.into_std()?);
-        let mut command = Command::new(api::beside("migckpt"));
-        command.args(words).env_clear().current_dir("/");
+        let mut command = Command::from(command(owner, words));
         command.stdin(theirs.try_clone()?).stdout(stdout).stderr(theirs);
-        linux::fork::in_own_session(command.as_std_mut());
-        linux::fork::as_user(command.as_std_mut(), owner.uid, owner.gid, &owner.groups);
         Ok((command.spawn()?, ours))
     };
     start().map_err(|error: io::Error| format!("migckpt does not start: {error}"))

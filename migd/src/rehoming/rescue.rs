@@ -3,9 +3,9 @@
 //! Each change has a record in `run_dir`, so that the next daemon can do the same. The command has the record as its standard output,
 //! with a lock that thus lasts as long as any of its processes.
 
+use super::migckpt;
 use checkpoint::cli::handover::restorers;
 use checkpoint::inspect::tree;
-use checkpoint::tracee::recover_offered;
 use linux::proc::status::{Stat, Status};
 use migration::transfer::handover::take_back;
 use serde::{Deserialize, Serialize};
@@ -98,18 +98,23 @@ impl Record {
         if is_taken {
             originals.iter().rev().for_each(|pid| _ = linux::wait::kill(*pid, nix::libc::SIGKILL));
             wait_while(|| !all.is_empty() && tree::lives(first));
-        } else {
+        } else if originals.iter().any(|pid| tree::lives(*pid)) {
             // A tracer closes its files a moment before it lets go (`do_exit`, kernel/exit.c).
             let tracer =
                 |pid: &i32| Status::read(*pid).ok()?.decimal("TracerPid").filter(|tracer| *tracer != 0);
             let is_command =
                 |tracer| linux::proc::text(tracer as i32, "comm").is_ok_and(|name| name == "migckpt\n");
             wait_while(|| originals.iter().filter_map(tracer).any(is_command));
-            for &pid in originals.iter().rev() {
-                if let Err(error) = recover_offered(pid)
-                    && tree::lives(pid)
-                {
-                    tracing::error!(pid, %error, "it may stand still after a change of home has failed");
+            match migckpt::command(&self.owner, &["hand-over", "--thaw", &first.to_string()]).output() {
+                Ok(ran) if ran.status.success() => {}
+                ran => {
+                    let why = ran.map_or_else(
+                        |error| error.to_string(),
+                        |ran| String::from_utf8_lossy_owned(ran.stderr),
+                    );
+                    tracing::error!(pid = first, why, "it may stand still after a change of home has failed");
+                    // The next daemon tries again.
+                    return false;
                 }
             }
         }

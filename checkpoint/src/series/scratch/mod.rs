@@ -116,10 +116,7 @@ impl Saved {
     /// Makes the files as they were, and removes all others. A folder, or a file with one name, keeps its inode if it is still there.
     pub fn put_back(&self) -> io::Result<Vec<Renumbered>> {
         self.check_owners()?;
-        let mut kept = HashSet::new();
-        for (top, found) in self.tops.iter().filter_map(|top| Some((top, top.symlink_metadata().ok()?))) {
-            self.clear(top, found.dev(), &mut kept)?;
-        }
+        let kept = clear_all(&self.tops, &self.listed)?;
         tree::receive_in(&self.tops, &mut self.entries()?, &kept, true)
     }
 
@@ -132,32 +129,48 @@ impl Saved {
         (&self.file).seek(SeekFrom::Start(self.entries_at))?;
         Ok(BufReader::with_capacity(BUFFER, &self.file))
     }
+}
 
-    /// Removes all at and below a path that cannot be used again, and adds the rest to `kept`.
-    fn clear(&self, path: &Path, device: u64, kept: &mut HashSet<PathBuf>) -> io::Result<()> {
-        let named = |error| io::Error::other(format!("{} cannot be replaced: {error}", path.display()));
-        let found = path.symlink_metadata().map_err(named)?;
-        let is_plain = found.is_dir() || found.is_file() && found.nlink() == 1;
-        let stays =
-            is_plain && self.listed.get(path).is_some_and(|one| one.kind == found.mode() & libc::S_IFMT);
-        if found.is_dir() && found.dev() != device {
-            return Err(named(io::Error::other("a file system is mounted there")));
-        }
-        if found.is_dir() || stays {
-            fs::set_permissions(path, Permissions::from_mode(0o700)).map_err(named)?;
-        }
-        if found.is_dir() {
-            let entries =
-                fs::read_dir(path).and_then(Iterator::collect::<io::Result<Vec<_>>>).map_err(named)?;
-            entries.iter().try_for_each(|entry| self.clear(&entry.path(), device, kept))?;
-        }
-        match (stays, found.is_dir()) {
-            (true, _) => tree::remove_attributes(path).map(|()| _ = kept.insert(path.into())),
-            (false, true) => fs::remove_dir(path),
-            (false, false) => fs::remove_file(path),
-        }
-        .map_err(named)
+/// Removes those of these files and folders that exist, with all that is in them.
+pub fn remove(tops: &[PathBuf]) -> io::Result<()> {
+    clear_all(tops, &HashMap::new()).map(drop)
+}
+
+/// Removes all at and below `tops` that cannot be used for the `listed` files. Returns the rest.
+fn clear_all(tops: &[PathBuf], listed: &HashMap<PathBuf, Listed>) -> io::Result<HashSet<PathBuf>> {
+    let mut kept = HashSet::new();
+    for (top, found) in tops.iter().filter_map(|top| Some((top, top.symlink_metadata().ok()?))) {
+        clear(top, found.dev(), listed, &mut kept)?;
     }
+    Ok(kept)
+}
+
+fn clear(
+    path: &Path,
+    device: u64,
+    listed: &HashMap<PathBuf, Listed>,
+    kept: &mut HashSet<PathBuf>,
+) -> io::Result<()> {
+    let named = |error| io::Error::other(format!("{} cannot be replaced: {error}", path.display()));
+    let found = path.symlink_metadata().map_err(named)?;
+    let is_plain = found.is_dir() || found.is_file() && found.nlink() == 1;
+    let stays = is_plain && listed.get(path).is_some_and(|one| one.kind == found.mode() & libc::S_IFMT);
+    if found.is_dir() && found.dev() != device {
+        return Err(named(io::Error::other("a file system is mounted there")));
+    }
+    if found.is_dir() || stays {
+        fs::set_permissions(path, Permissions::from_mode(0o700)).map_err(named)?;
+    }
+    if found.is_dir() {
+        let entries = fs::read_dir(path).and_then(Iterator::collect::<io::Result<Vec<_>>>).map_err(named)?;
+        entries.iter().try_for_each(|entry| clear(&entry.path(), device, listed, kept))?;
+    }
+    match (stays, found.is_dir()) {
+        (true, _) => tree::remove_attributes(path).map(|()| _ = kept.insert(path.into())),
+        (false, true) => fs::remove_dir(path),
+        (false, false) => fs::remove_file(path),
+    }
+    .map_err(named)
 }
 
 /// Drops what the images have noted to judge these files by, or to make them again.

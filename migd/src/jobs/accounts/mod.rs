@@ -57,6 +57,9 @@ pub struct Account {
     wait_status: Option<i32>,
     /// The job is between two homes, so the end of its processes here need not be its own.
     is_passing: bool,
+    /// An earlier daemon has begun that change, so only the processes tell its outcome.
+    #[serde(skip)]
+    is_unattended: bool,
     /// See [`api::JobSpec::scratch`].
     scratch: Option<u64>,
 }
@@ -84,6 +87,13 @@ impl Account {
         self.info.max_rss_bytes = self.info.max_rss_bytes.max(rss_bytes);
         if !self.living.contains(&self.info.pid) {
             self.wait_status = self.exit().wait_status().or(self.wait_status);
+        }
+    }
+
+    /// Ends a change that no daemon attends, if it has left the job here.
+    fn look_at_change(&mut self) {
+        if self.is_unattended && checkpoint::cli::handover::runs_here(self.info.pid) {
+            (self.is_unattended, self.is_passing) = (false, false);
         }
     }
 
@@ -122,7 +132,9 @@ impl Accounts {
         for (number, mut account) in saved {
             let first = jobs.processes.get(&account.info.pid);
             if first.is_some_and(|first| first.kept.start_time == account.start_time) {
-                (account.exit, account.is_passing) = (self.exits.watch(account.info.pid), false);
+                (account.exit, account.is_unattended) =
+                    (self.exits.watch(account.info.pid), account.is_passing);
+                account.look_at_change();
             } else if account.is_passing {
                 continue;
             }
@@ -232,11 +244,12 @@ impl Accounts {
             let members = members.get(number);
             account.info.cpu_ms = jobs.cpu_ms_of(*number).unwrap_or(account.info.cpu_ms);
             account.look(members.map_or(&[], Vec::as_slice), now_ms);
+            account.look_at_change();
             match (members, account.missed_unix_ms) {
                 (Some(_), _) => account.missed_unix_ms = None,
                 // The next look may show a child that the last process has left behind.
                 (None, None) => account.missed_unix_ms = Some(now_ms),
-                (None, Some(_)) if account.is_passing => {}
+                (None, Some(_)) if account.is_passing => return !account.is_unattended,
                 (None, Some(_)) => {
                     let row = account.row(true);
                     // Another job may have gone on from a checkpoint of this one.

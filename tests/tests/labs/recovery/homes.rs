@@ -299,6 +299,20 @@ fn one_copy_runs_if_the_old_homes_daemon_is_killed() {
 }
 
 #[test]
+fn nothing_is_left_at_a_new_home_whose_daemon_is_killed() {
+    let Some(lab) = lab(2) else { return };
+    start_counter(&lab);
+    let asking = begin_offer(&lab, REHOME, "cat");
+    lab.verb("restart", &["--daemon", "node2"]).ok();
+    continue_restore(&lab);
+    asking.end().fails(4, "keeps its home");
+    lab.until("node2", "! pgrep -x migckpt && ! ls /tmp | grep mosrun-");
+    lab.until("node2", "! mosctl jobs | grep count");
+    lab.await_up("node1", 2);
+    end_counter(&lab, "node1");
+}
+
+#[test]
 fn one_copy_runs_if_the_old_end_is_killed() {
     let Some(lab) = lab(2) else { return };
     start_counter(&lab);
@@ -317,13 +331,19 @@ fn a_job_outlives_its_old_end_before_the_offer_and_after_it_is_taken() {
     lab.put("doomed.py", include_str!("../../../programs/recovery/homes/doomed.py"));
     as_user(&lab, "node1", "mosrun --detach -J count -o log python3 -c \"$(cat /srv/threads.py)\"").ok();
     await_counting(&lab, "node1");
-    let wrap = "real=$(command -v migckpt); cp $real /srv/doomed.py /tmp; chmod 755 /tmp/doomed.py; mount --bind /tmp/doomed.py $real";
-    lab.sh("node1", wrap).ok();
-    lab.sh("node1", &format!("echo offer >/tmp/step; {REHOME}")).fails(4, "status: 159");
-    await_counting(&lab, "node1");
-    lab.sh("node1", &format!("echo discard >/tmp/step; {REHOME}")).ok();
-    lab.until("node1", "! pgrep python3");
-    end_counter(&lab, "node2");
+    let wrap = "real=$(command -v migckpt); cp $real /data/doomed.py /tmp; chmod 755 /tmp/doomed.py; mount --bind /tmp/doomed.py $real";
+    lab.sh("node1", "cp /srv/doomed.py /data").ok();
+    // At its second home, the job has namespaces of its own.
+    for (from, to) in [("node1", "node2"), ("node2", "node1")] {
+        lab.sh(from, wrap).ok();
+        let rehome = |step| lab.sh(from, &format!("echo {step} >/tmp/step; mosctl rehome job:count {to}"));
+        rehome("offer").fails(4, "status: 159");
+        await_counting(&lab, from);
+        rehome("discard").ok();
+        lab.until(from, "! pgrep python3");
+    }
+    lab.sh("node1", "rm /data/doomed.py").ok();
+    end_counter(&lab, "node1");
 }
 
 #[test]

@@ -46,11 +46,15 @@ pub fn run() -> anyhow::Result<i32> {
         Receiver { terms, daemon, control: BufReader::with_capacity(64 << 10, control), socket };
     // The old home is to read the reason before it finds these closed.
     let copies = [link.try_clone()?, page_streams[0].try_clone()?, page_streams[1].try_clone()?];
+    let mut fresh = receiver.terms.scratch.clone();
+    fresh.retain(|top| top.symlink_metadata().is_err());
     let outcome = receiver.build(link, page_streams, &config).and_then(|restored| receiver.commit(restored));
     if let Err(error) = &outcome {
         let _ = tell(receiver.control.get_mut(), &Word::Refused(format!("{error:#}")));
     }
     drop(copies);
+    // The copy would be in the way of the next attempt, and the daemon may be gone.
+    let _ = outcome.is_err().then(|| scratch::remove(&fresh));
     outcome
 }
 
