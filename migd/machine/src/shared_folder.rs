@@ -6,13 +6,13 @@
 use linux::proc::mountinfo::{self, Mount};
 use linux::rights::Rights;
 use linux::{file_handle, kernel, statx};
-use nix::fcntl::{AtFlags, OFlag, open};
+use nix::fcntl::{AtFlags, OFlag, OpenHow, ResolveFlag, open, openat2};
 use nix::sys::stat::{Mode, major, minor};
 use nix::sys::statvfs::fstatvfs;
 use nix::unistd::{AccessFlags, faccessat};
 use serde::{Deserialize, Serialize};
 use std::ffi::OsStr;
-use std::os::fd::AsFd;
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 use std::sync::mpsc;
@@ -131,6 +131,36 @@ impl Folder {
         } else {
             return Ok(());
         })
+    }
+
+    /// Fails unless a process with mounts of its own has this folder as the node has it. `own`: the table of that process.
+    pub fn check_among(&self, own: &[Mount]) -> Result<(), String> {
+        let nodes = mountinfo::own().map_err(|error| error.to_string())?;
+        let [its, nodes] = [own, &nodes].map(|all| mountinfo::visible_at(all, &self.path));
+        // With the last of these options, files have other owners.
+        let options = |mount: &Mount| {
+            DECISIVE.into_iter().chain(["idmapped"]).map(|option| mount.has(option)).collect::<Vec<_>>()
+        };
+        let (its, nodes) = its
+            .zip(nodes)
+            .filter(|(its, nodes)| {
+                (its.device, &its.root, &its.point) == (nodes.device, &nodes.root, &nodes.point)
+            })
+            .ok_or("the job has mounts of its own, among which the folder is not at its place")?;
+        match options(its) == options(nodes) {
+            true => usable(its, own).map(drop),
+            false => Err("the job has mounted it with other options than the node".into()),
+        }
+    }
+
+    /// Opens the folder below a job's root, as a place only. The job may have put something else there.
+    pub fn open_below(&self, root: BorrowedFd<'_>) -> std::io::Result<OwnedFd> {
+        let how = OpenHow::new().flags(OFlag::O_PATH | OFlag::O_DIRECTORY | OFlag::O_CLOEXEC);
+        let bounds = ResolveFlag::RESOLVE_IN_ROOT | ResolveFlag::RESOLVE_NO_SYMLINKS;
+        let folder = openat2(root, &self.path, how.resolve(bounds))?;
+        let found = statx::statx_fd(folder.as_fd(), libc::AT_STATX_DONT_SYNC)?;
+        let id = (libc::makedev(found.stx_dev_major, found.stx_dev_minor), found.stx_ino);
+        if id == (self.device, self.root.0) { Ok(folder) } else { Err(nix::errno::Errno::EXDEV.into()) }
     }
 
     pub fn is_writable(&self) -> bool {

@@ -179,5 +179,9 @@ pub fn is_whole_job(daemon: &Daemon, root: i32) -> bool {
     let is_jobs = |pid| linux::proc::text(pid, "comm").is_ok_and(|name| name.trim_end() != WITNESS_NAME);
     let family = tree::descendants(root);
     let mut all = known.into_iter().chain(newborns.into_iter().filter(is_free));
-    all.all(|pid| family.contains(&pid) || !is_jobs(pid) || !checkpoint::tracee::goes_on(pid))
+    // The parent of a restored job only waits for it.
+    let is_restorer = migration::preflight::is_restorer;
+    all.all(|pid| {
+        family.contains(&pid) || !is_jobs(pid) || is_restorer(pid) || !checkpoint::tracee::goes_on(pid)
+    })
 }

@@ -3,7 +3,7 @@
 use std::ffi::OsString;
 use std::io;
 use std::os::unix::ffi::OsStringExt;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 /// One line of the table.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -63,6 +63,18 @@ pub fn parse(table: &[u8]) -> Vec<Mount> {
     table.split(|byte| *byte == b'\n').filter_map(Mount::parse).collect()
 }
 
+/// The mount in which a path lies, if no link is on the way. Mounts that others cover do not count.
+pub fn visible_at<'a>(all: &'a [Mount], path: &Path) -> Option<&'a Mount> {
+    let is_root = |mount: &&Mount| all.iter().all(|other| other.id != mount.parent || other.id == mount.id);
+    let inner = |above: &&'a Mount| {
+        let on_it = all.iter().filter(|mount| mount.parent == above.id && mount.id != above.id);
+        on_it.filter(|mount| path.starts_with(&mount.point)).min_by_key(|mount| mount.point.as_os_str().len())
+    };
+    std::iter::successors(all.iter().filter(is_root).find(|mount| mount.point == Path::new("/")), inner)
+        .take(all.len())
+        .last()
+}
+
 /// Decodes a field, in which a blank is `\040`.
 fn unescape(mut field: &[u8]) -> OsString {
     let mut out = Vec::with_capacity(field.len());
@@ -79,6 +91,18 @@ fn unescape(mut field: &[u8]) -> OsString {
 mod tests {
     use super::*;
     use proptest::prelude::*;
+
+    #[test]
+    fn a_covered_mount_is_not_visible() {
+        let line = |&(id, parent, point): &(u64, u64, &str)| {
+            format!("{id} {parent} 0:{id} / {point} rw - tmpfs none rw\n")
+        };
+        let table = [(2, 1, "/"), (3, 2, "/a/b"), (4, 2, "/a"), (5, 2, "/c"), (6, 5, "/c"), (7, 6, "/c/d")];
+        let all = parse(String::from_iter(table.iter().map(line)).as_bytes());
+        let found = ["/a/b", "/c", "/c/d/e", "/cd"]
+            .map(|path| visible_at(&all, Path::new(path)).map(|mount| mount.id));
+        assert_eq!(found, [4, 6, 7, 2].map(Some));
+    }
 
     #[test]
     fn a_line_with_tags_and_a_blank() {

@@ -122,6 +122,11 @@ impl HomeView {
         HomeView::start(if has_mounts { pid } else { std::process::id() as i32 }, root, Vec::new(), token)
     }
 
+    /// Calls `act` with the root of the tree that is served.
+    pub fn with_root<T>(&self, act: impl FnOnce(BorrowedFd<'_>) -> io::Result<T>) -> io::Result<T> {
+        act(self.shared.nodes.get(ROOT_ID)?.fd()?.as_fd())
+    }
+
     /// `among`: a process that has the mounts below `root`.
     fn start(among: i32, root: OwnedFd, groups: Vec<u32>, token: [u8; 16]) -> io::Result<Arc<HomeView>> {
         thread_kick::prepare()?;

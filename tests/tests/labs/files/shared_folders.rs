@@ -92,6 +92,68 @@ fn open_files_names_programs_and_mutexes_go_along() {
 }
 
 #[test]
+fn a_job_uses_the_folder_directly_from_its_next_home() {
+    let Some(lab) = lab() else { return };
+    if !lab.sh("node1", "findmnt -n -t overlay,btrfs").stdout.is_empty() {
+        return systest::skip("no job gets another home where a file system tells no watcher of changes");
+    }
+    let script = "cd /data/own; mkdir steps work; cp /srv/scenes.py .; cd work
+        mosrun --detach -J away -o ../log sh -c 'until [ -e ../go ]; do sleep 0.02; done; exec python3 ../scenes.py files /data/own/steps'
+        mosctl rehome job:away node2 && touch ../go";
+    lab.sh_as(&lab.user(), "node1", script).ok();
+    for (step, to) in ["node1", "node3", "node2", "node3", "node2"].into_iter().enumerate() {
+        lab.until("node2", &format!("test -e /data/own/steps/{step}"));
+        let report = systest::lab::report(&lab.sh("node2", &format!("migrate --json job:away {to}")).ok());
+        assert_eq!(list(&report, "direct_folders"), ["/data"][..usize::from(to != "node2")], "{report}");
+        lab.sh("node2", &format!("touch /data/own/steps/{step}.on")).ok();
+    }
+    assert_eq!(lab.sh("node2", "mosctl wait job:away; cat /data/own/log").ok(), unmoved(&lab, "files"));
+}
+
+#[test]
+fn a_container_reads_the_folder_directly_and_stays_inside() {
+    let Some(lab) = lab() else { return };
+    if lab.sh("node1", "command -v bwrap").status != 0 {
+        return systest::skip("needs bubblewrap");
+    }
+    lab.sh("node1", "chmod 755 /data/own; mkdir /data/own/inner; echo text >/data/own/inner/file").ok();
+    for node in ["node1", "node2", "node3"] {
+        lab.sh(node, "mount -o remount,bind,ro /data").ok();
+    }
+    let contained = |mounts: &str, script: &str| {
+        let tree = "--unshare-all --ro-bind /usr /usr --symlink usr/lib /lib --symlink usr/lib64 /lib64 --proc /proc --dev /dev";
+        let waits = "touch /srv/jobs/0; until [ -e /srv/jobs/end ]; do sleep 0.05; done";
+        lab.sh("node1", "rm -f /srv/jobs/*").ok();
+        let running = start(
+            &lab,
+            &format!("bwrap {tree} --bind /srv/jobs /srv/jobs {mounts} sh -c '{waits}; {script}'"),
+        );
+        await_step(&lab, "0");
+        running
+    };
+    let waits = "touch /srv/jobs/1; until [ -e /srv/jobs/1.on ]; do sleep 0.05; done";
+    let script = format!("cd /data/own/inner; exec 3<file; {waits}; cat <&3; ls ../../..; /usr/bin/pwd");
+    let running = contained("--ro-bind /data /data", &script);
+    move_directly(&lab, "node2");
+    lab.put("jobs/end", "");
+    await_step(&lab, "1");
+    ["node3", "node1"].into_iter().for_each(|to| move_directly(&lab, to));
+    go_on(&lab, "1");
+    assert_eq!(running.end().ok(), "text\ndata\ndev\nlib\nlib64\nproc\nsrv\nusr\n/data/own/inner\n");
+
+    for (mounts, reason, found) in [
+        ("--tmpfs /data", "not at its place", ""),
+        ("--ro-bind /data/own /data", "not at its place", "/data/inner/file\n"),
+        ("--ro-bind /data /data --tmpfs /data/own", "mounted in it", ""),
+    ] {
+        let running = contained(mounts, "find /data -type f");
+        move_through_home(&lab, "node2", reason);
+        lab.put("jobs/end", "");
+        assert_eq!(running.end().ok(), found, "{mounts}");
+    }
+}
+
+#[test]
 fn locks_in_a_shared_folder_end_as_at_home() {
     let Some(lab) = lab() else { return };
     tour(&lab, "ends", &TOUR);

@@ -145,3 +145,21 @@ fn one_that_its_script_has_left_in_the_background_moves_on() {
     go_on(&lab, "end");
     assert_eq!(lab.until("node1", "grep . /srv/jobs/said"), "True /srv/jobs/own\n");
 }
+
+#[test]
+fn each_start_finds_the_loader_as_it_is_at_home() {
+    let lab = still_lab!(2);
+    lab.put("nothing.c", "int main(void) {}");
+    let script = "mount -t tmpfs none /opt && cp /lib64/ld-linux-x86-64.so.2 /opt/ld-own.so
+        cc -Wl,--dynamic-linker=/opt/ld-own.so /srv/nothing.c -o /srv/nothing";
+    lab.sh("node1", script).ok();
+    let program = "for step in range(4): wait(str(step)); print([os.system('/srv/nothing 2>/dev/null') >> 8 for _ in range(3)])";
+    let running = start(&lab, program);
+    tour(&lab, &["node2"]);
+    for (step, change) in [("1", "chmod -x"), ("2", "chmod +x"), ("3", "rm")] {
+        expect_at(&lab, step, "node2");
+        lab.sh("node1", &format!("{change} /opt/ld-own.so")).ok();
+        go_on(&lab, step);
+    }
+    assert_eq!(running.end().ok(), "[0, 0, 0]\n[126, 126, 126]\n[0, 0, 0]\n[127, 127, 127]\n");
+}

@@ -7,8 +7,9 @@ use crate::resources::files::home::shared_among;
 use checkpoint::image::{FileKind, FilesImage, LockKind, OpenFile, ProcessImage};
 use checkpoint::inspect::family::Family;
 use checkpoint::inspect::{files, tree};
+use linux::namespaces::Namespaces;
 use linux::proc::status::{CredsImage, Status};
-use linux::proc::{self, live_tid};
+use linux::proc::{self, live_tid, mountinfo};
 use linux::rights::Rights;
 use machine::shared_folder::{Folder, Sharing};
 use nix::fcntl::{AT_FDCWD, AtFlags};
@@ -68,17 +69,9 @@ impl<'a> Subtree<'a> {
 
     /// Fails with the reason why the subtree has to reach a folder through home.
     pub fn check(&self, folder: &Folder, is_whole_job: bool) -> Result<(), String> {
-        let is_inside = |process: &Process| {
-            let differs = |link| match proc::link(live_tid(process.pid), link) {
-                Ok(its) => proc::link(std::process::id() as i32, link).is_ok_and(|ours| ours != its),
-                Err(_) => false,
-            };
-            ["root", "ns/mnt", "ns/user"].into_iter().any(differs)
-        };
         let is_writable = folder.is_writable();
         let obstacles = [
             (self.0.iter().any(|it| it.creds.owner() != self.user().owner()), "the job has several users"),
-            (self.0.iter().any(is_inside), "the job has mounts or users of its own"),
             // A message through the folder could overtake home's news of another file.
             (is_writable && !is_whole_job, "other processes of the job run elsewhere"),
             (is_writable && self.files().any(OpenFile::is_inotify), "the job watches files by inotify"),
@@ -86,6 +79,7 @@ impl<'a> Subtree<'a> {
         if let Some((_, why)) = obstacles.into_iter().find(|(is_there, _)| *is_there) {
             return Err(why.into());
         }
+        self.0.iter().try_for_each(|process| process.check_mounts(folder))?;
         self.check_shared(folder)?;
         self.0.iter().try_for_each(|process| process.check_kinds(folder))?;
         self.rights().act(|| self.check_rights(folder)).map_err(|error| error.to_string())?
@@ -126,6 +120,18 @@ impl<'a> Subtree<'a> {
 }
 
 impl Process<'_> {
+    fn check_mounts(&self, folder: &Folder) -> Result<(), String> {
+        let tid = live_tid(self.pid);
+        if proc::link(tid, "root").is_ok_and(|root| root != b"/") {
+            return Err("the job has a root of its own".into());
+        }
+        match Namespaces::of(tid).has_own("mnt").then(|| proc::read(tid, "mountinfo")) {
+            Some(Ok(table)) => folder.check_among(&mountinfo::parse(&table)),
+            // The process has the node's mounts, or has ended.
+            _ => Ok(()),
+        }
+    }
+
     fn check_kinds(&self, folder: &Folder) -> Result<(), String> {
         let directory = proc::link(live_tid(self.pid), "cwd").unwrap_or_default();
         if folder.has(&directory) && directory.ends_with(DELETED) {

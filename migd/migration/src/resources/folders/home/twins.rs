@@ -1,4 +1,6 @@
 //! Opens at home the files that guests have opened on their host's mount.
+//!
+//! They are opened among the job's own mounts: from a folder of the node's, `..` would lead out of a container.
 
 use super::super::REOPENED;
 use super::super::caches::is_removed;
@@ -11,8 +13,9 @@ use linux::rights::{Rights, with_capabilities};
 use machine::process::info_of;
 use machine::shared_folder::{Folder, Sharing};
 use nix::errno::Errno;
-use nix::fcntl::{AT_FDCWD, AtFlags, FcntlArg, OFlag, OpenHow, ResolveFlag, fcntl, open, openat2};
+use nix::fcntl::{AT_FDCWD, AtFlags, FcntlArg, OFlag, OpenHow, ResolveFlag, fcntl, open, openat, openat2};
 use nix::sys::stat::{Mode, fstat};
+use nix::unistd::{UnlinkatFlags, linkat, unlinkat};
 use std::ffi::OsStr;
 use std::fs::File;
 use std::io::{self, Write};
@@ -28,7 +31,7 @@ pub fn for_locks(
     user: &Rights,
     original: &Original,
 ) -> Result<u64, Errno> {
-    let twin = user.act(|| open_twin(folders, original)).flatten().and_then(|twin| add(view, twin));
+    let twin = user.act(|| open_twin(view, folders, original)).flatten().and_then(|twin| add(view, twin));
     twin.map_err(|_| wire::session::AT_HOME_ONLY)
 }
 
@@ -42,8 +45,8 @@ pub fn take(
 ) -> Result<Vec<Taken>, String> {
     let open = |part: &Part| {
         let (original, twin) = match part {
-            Part::Fifo(original, unread) => (original, open_fifo(folders, original, unread)),
-            Part::Open(it) | Part::Mapped(it) | Part::Directory(_, it) => (it, open_twin(folders, it)),
+            Part::Fifo(original, unread) => (original, open_fifo(view, folders, original, unread)),
+            Part::Open(it) | Part::Mapped(it) | Part::Directory(_, it) => (it, open_twin(view, folders, it)),
             Part::Locks(..) => return Ok(None),
         };
         let name = String::from_utf8_lossy(&original.path);
@@ -89,17 +92,25 @@ fn link_of(file: &OwnedFd) -> String {
 }
 
 /// Finds a file as a place only, by its name if that still leads to it. The calling thread acts as the job's user.
-fn find(folder: &Folder, original: &Original) -> io::Result<OwnedFd> {
+fn find(view: &HomeView, folder: &Folder, original: &Original) -> io::Result<OwnedFd> {
     let handle = FileHandle::of_parts(original.handle.0, &original.handle.1).ok_or(Errno::EINVAL)?;
-    let flags = OFlag::O_PATH | OFlag::O_NOFOLLOW | OFlag::O_CLOEXEC;
-    let how = OpenHow::new().flags(flags).resolve(ResolveFlag::RESOLVE_NO_SYMLINKS);
-    let named = openat2(AT_FDCWD, original.path.as_slice(), how).ok();
+    let top = view.with_root(|root| folder.open_below(root))?;
+    let named = below(&top, folder, Path::new(OsStr::from_bytes(&original.path))).ok();
     match named.filter(|named| file_handle::of(named.as_fd()).is_ok_and(|its| its == handle)) {
         Some(named) => Ok(named),
         None => {
-            with_capabilities(|| file_handle::open(File::open(&folder.path)?.as_fd(), &handle, libc::O_PATH))
+            with_capabilities(|| file_handle::open(File::open(link_of(&top))?.as_fd(), &handle, libc::O_PATH))
         }
     }
+}
+
+/// Finds a path of a folder, which is open as `top`, as a place only.
+fn below(top: &OwnedFd, folder: &Folder, path: &Path) -> io::Result<OwnedFd> {
+    let rest = Path::new(".").join(path.strip_prefix(&folder.path).map_err(|_| Errno::EXDEV)?);
+    let bounds =
+        ResolveFlag::RESOLVE_NO_SYMLINKS | ResolveFlag::RESOLVE_BENEATH | ResolveFlag::RESOLVE_NO_XDEV;
+    let how = OpenHow::new().flags(OFlag::O_PATH | OFlag::O_NOFOLLOW | OFlag::O_CLOEXEC).resolve(bounds);
+    Ok(openat2(top, &rest, how)?)
 }
 
 /// The guest has the file open already, whatever its mode is by now.
@@ -108,9 +119,9 @@ fn reopen(place: &OwnedFd, flags: i32) -> io::Result<OwnedFd> {
     Ok(with_capabilities(|| open(link_of(place).as_str(), flags, Mode::empty()))?)
 }
 
-fn open_twin(folders: &Folders, original: &Original) -> io::Result<OwnedFd> {
+fn open_twin(view: &HomeView, folders: &Folders, original: &Original) -> io::Result<OwnedFd> {
     let folder = folders.of(&original.path).ok_or(Errno::EXDEV)?;
-    let place = find(folder, original)?;
+    let place = find(view, folder, original)?;
     if original.flags & libc::O_PATH != 0 {
         return Ok(place);
     }
@@ -118,18 +129,20 @@ fn open_twin(folders: &Folders, original: &Original) -> io::Result<OwnedFd> {
         return reopen(&place, original.flags);
     }
     // The host removes the file's last name when it closes it. With a second name, this client does so too.
-    let name = Path::new(OsStr::from_bytes(&original.path))
-        .with_file_name(format!(".mos{:x}", rand::random::<u64>()));
-    nix::unistd::linkat(AT_FDCWD, link_of(&place).as_str(), AT_FDCWD, &name, AtFlags::AT_SYMLINK_FOLLOW)?;
-    let place = open(&name, OFlag::O_PATH | OFlag::O_NOFOLLOW | OFlag::O_CLOEXEC, Mode::empty());
+    let above = Path::new(OsStr::from_bytes(&original.path)).parent().ok_or(Errno::EINVAL)?;
+    let above = below(&view.with_root(|root| folder.open_below(root))?, folder, above)?;
+    let name = format!(".mos{:x}", rand::random::<u64>());
+    linkat(AT_FDCWD, link_of(&place).as_str(), &above, name.as_str(), AtFlags::AT_SYMLINK_FOLLOW)?;
+    let place =
+        openat(&above, name.as_str(), OFlag::O_PATH | OFlag::O_NOFOLLOW | OFlag::O_CLOEXEC, Mode::empty());
     let twin = place.map_err(io::Error::from).and_then(|place| reopen(&place, original.flags));
-    std::fs::remove_file(&name).and(twin)
+    unlinkat(&above, name.as_str(), UnlinkatFlags::NoRemoveDir).map_err(io::Error::from).and(twin)
 }
 
 /// Opens an end of a FIFO without waiting for the other one.
-fn open_fifo(folders: &Folders, original: &Original, unread: &[u8]) -> io::Result<OwnedFd> {
+fn open_fifo(view: &HomeView, folders: &Folders, original: &Original, unread: &[u8]) -> io::Result<OwnedFd> {
     let folder = folders.of(&original.path).ok_or(Errno::EXDEV)?;
-    let place = find(folder, original)?;
+    let place = find(view, folder, original)?;
     let is_reader = original.flags & libc::O_ACCMODE == libc::O_RDONLY;
     if is_reader && folder.sharing == Sharing::Kernel {
         return reopen(&place, original.flags | libc::O_NONBLOCK);
