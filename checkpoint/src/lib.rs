@@ -7,6 +7,7 @@
 
 mod bytes;
 pub mod cli;
+pub mod container;
 pub mod deputy;
 pub mod dump;
 pub mod holder;

@@ -35,6 +35,6 @@ pub use processes::{
     exclusive_cpus, exit_status, fork, kcmp, next_pid, ptrace, rlimit, sched, sigpipe, spawn, task_events,
     thread_kick, time_namespace, wait,
 };
-pub use security::{act_as, as_user, landlock, rights, seccomp};
+pub use security::{act_as, as_user, keys, landlock, rights, seccomp};
 pub use system::{cpuid, heap, kernel, local_time, threads};
 pub use terminals::{pty, pty_queues, terminal_ioctl};

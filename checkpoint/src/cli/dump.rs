@@ -4,12 +4,14 @@
 //! before.
 
 use super::caller::Caller;
+use super::container::Inside;
 use super::interrupt::Interrupt;
 use super::place::{self, Sink};
 use super::{
-    FAILED, Failure, INTERRUPTED, Location, NOT_MIGRATABLE, REFUSED, USAGE, away, bytes, own_pids, programs,
-    worker,
+    FAILED, Failure, INTERRUPTED, Location, NOT_MIGRATABLE, REFUSED, USAGE, away, bytes, container, own_pids,
+    programs, worker,
 };
+use crate::container::find;
 use crate::dump::objects::Object;
 use crate::dump::tree::{self, FrozenTree};
 use crate::dump::{DumpError, Run, marks, objects};
@@ -32,8 +34,8 @@ use std::time::{Duration, Instant};
 
 #[derive(Debug, Clone, clap::Parser)]
 pub struct DumpArguments {
-    /// The process to save. The PID of a `migckpt restore` stands for the process that it has restored
-
+    /// The process to save. The PID of a `migckpt restore` stands for the process that it has restored, and that of
+    /// a container's runtime, such as bwrap, for the container
     #[arg(value_name = "PID", value_parser = clap::value_parser!(i32).range(1..))]
     pid: i32,
     /// Directory for the image, made if it is not there; - is the standard output
@@ -76,6 +78,9 @@ pub struct DumpArguments {
     /// The standard output is the job's.
     #[arg(skip)]
     is_quiet: bool,
+    /// The way to `to` from inside of the process' container.
+    #[arg(skip)]
+    inside: Option<Location>,
 }
 
 fn compression(text: &str) -> Result<Compress, String> {
@@ -129,28 +134,47 @@ struct Report {
 }
 
 pub fn run(arguments: &DumpArguments) -> Result<ExitCode, Failure> {
-    let pid = own_pids::restored_by(arguments.pid);
-    let here = |pid: i32| {
-        let (arguments, caller) = (DumpArguments { pid, ..arguments.clone() }, Caller::below(pid));
-        worker::run(pid, || dump(&arguments, caller.as_ref()).map(|()| ExitCode::SUCCESS))
-    };
-    match own_pids::Namespaces::of(pid) {
-        Some(namespaces) => namespaces.enter(here).map(ExitCode::from),
-        None => here(pid),
+    wherever(own_pids::restored_by(arguments.pid), arguments, |arguments, container| {
+        let caller = Caller::below(arguments.pid);
+        worker::run(arguments.pid, || dump(arguments, caller.as_ref(), container).map(|()| ExitCode::SUCCESS))
+    })
+}
+
+/// Does `work` where the process is: in the namespaces of its restore, in its container, or here.
+fn wherever(
+    pid: i32,
+    arguments: &DumpArguments,
+    work: impl FnOnce(&DumpArguments, Option<&Inside>) -> Result<ExitCode, Failure>,
+) -> Result<ExitCode, Failure> {
+    let arguments = DumpArguments { pid, ..arguments.clone() };
+    if let Some(namespaces) = own_pids::Namespaces::of(pid) {
+        return namespaces.enter(|pid| work(&DumpArguments { pid, ..arguments }, None)).map(ExitCode::from);
     }
+    let Some(first) = find::first_process(pid) else { return work(&arguments, None) };
+    away::check(&format!("process {pid} was not saved"), &inspect::tree::descendants(first))?;
+    if arguments.tcp_keep {
+        let (what, why) = (
+            format!("process {pid} cannot be saved so; it was not stopped"),
+            "nothing outlives its container to keep connections",
+        );
+        return Err(Failure::new(USAGE, what, why, "let them end: --tcp-close"));
+    }
+    let arguments =
+        DumpArguments { inside: Some(Location::of(&arguments.to).seen_from_inside()), ..arguments };
+    container::enter(first, |pid, inside| work(&DumpArguments { pid, ..arguments }, Some(inside)))
+        .map(ExitCode::from)
 }
 
 /// Saves and ends a child of this program, or what that has restored, with its descendants. This process does it
 /// itself: Yama lets only an ancestor trace (`kernel.yama.ptrace_scope`).
 pub fn whole_tree(child: i32, to: &Path) -> Result<(), Failure> {
-    let pid = own_pids::restored_by(child);
-    let here = |pid: i32| {
-        let words = ["dump", &pid.to_string(), "--tree", "--replace", "--to=."];
-        let arguments = DumpArguments { to: to.into(), is_quiet: true, ..clap::Parser::parse_from(words) };
-        dump(&arguments, None)
+    let words = ["dump", &child.to_string(), "--tree", "--replace", "--to=."];
+    let arguments = DumpArguments { to: to.into(), is_quiet: true, ..clap::Parser::parse_from(words) };
+    let here = |arguments: &DumpArguments, container: Option<&Inside>| {
+        dump(arguments, None, container).map(|()| ExitCode::SUCCESS)
     };
-    let Some(namespaces) = own_pids::Namespaces::of(pid) else { return here(pid) };
-    match namespaces.enter(|pid| here(pid).map(|()| ExitCode::SUCCESS))? {
+    let status = wherever(own_pids::restored_by(child), &arguments, here)?;
+    match (0..=u8::MAX).find(|&number| ExitCode::from(number) == status).unwrap_or(FAILED) {
         0 => Ok(()),
         exit => {
             Err(Failure::new(exit, "the job was not saved; it runs on", "see above", "send the signal again"))
@@ -168,14 +192,18 @@ pub(super) fn check_tree(pid: i32) -> Result<(), Failure> {
     make_whole(pid, &found).map_err(|error| failure(&arguments, &error))
 }
 
-fn dump(arguments: &DumpArguments, caller: Option<&Caller>) -> Result<(), Failure> {
+fn dump(
+    arguments: &DumpArguments,
+    caller: Option<&Caller>,
+    container: Option<&Inside>,
+) -> Result<(), Failure> {
     let begun = Instant::now();
     let pid = arguments.pid;
     if pid == std::process::id() as i32 {
         let next = "name another process";
         return Err(Failure::new(USAGE, "cannot save this program itself", "it would stop itself", next));
     }
-    if pid == 1 && !arguments.leave_running {
+    if pid == 1 && !arguments.leave_running && container.is_none() {
         // The kernel drops even SIGKILL if it comes from inside (pid_namespaces(7)), so the process would stay frozen
         // for ever.
         let what = "process 1 cannot be saved so; it was not stopped";
@@ -185,7 +213,7 @@ fn dump(arguments: &DumpArguments, caller: Option<&Caller>) -> Result<(), Failur
     }
     let pids = if arguments.tree { inspect::tree::descendants(pid) } else { vec![pid] };
     away::check(&format!("process {pid} was not saved"), &pids)?;
-    let location = Location::of(&arguments.to);
+    let location = arguments.inside.clone().unwrap_or_else(|| Location::of(&arguments.to));
     let other = if arguments.replace { None } else { place::other_image(&location, pid) };
     if !arguments.elsewhere
         && !own_pids::may_choose()
@@ -204,9 +232,9 @@ fn dump(arguments: &DumpArguments, caller: Option<&Caller>) -> Result<(), Failur
         .map_err(|errno| Failure::new(FAILED, "cannot hold signals back", errno, "try again"))?;
     let interrupt = Rc::new(interrupt);
     let (mut frozen, mut tries) = (Instant::now(), 0);
-    let (stats, processes, holder) = loop {
+    let Saved { stats, processes, holder, doomed } = loop {
         let sink = Sink::create(&location, &interrupt, other.clone())?;
-        match save((arguments, caller), &found, sink, &interrupt) {
+        match save((arguments, caller, container), &found, sink, &interrupt) {
             // The obstacle may pass, such as a connection that is not accepted yet, or a child just born. So the
             // process runs on, and is saved a little later.
             Err(Error::Blocked(_) | Error::Unrestorable(_)) if tries < 3 && !interrupt.came() => {
@@ -252,6 +280,12 @@ fn dump(arguments: &DumpArguments, caller: Option<&Caller>) -> Result<(), Failur
     if let Some(other) = other {
         let (of, kept) = (other.of, other.kept.display());
         let _ = writeln!(std::io::stderr().lock(), "migckpt: the image of {of} is kept as {kept}");
+    }
+    if let Some((mut frozen, inside)) = doomed.zip(container) {
+        frozen.take_connections().abort();
+        // The kernel kills them when their tracer ends. It would drop any other SIGKILL for PID 1 that comes from inside.
+        frozen.into_tids();
+        inside.tell_saved();
     }
     Ok(())
 }
@@ -329,12 +363,21 @@ fn make_whole(root: i32, found: &[(i32, Inventory)]) -> Result<(), Error> {
     Ok(())
 }
 
+struct Saved {
+    stats: StreamStats,
+    processes: usize,
+    /// The PID of the holder of their connections.
+    holder: Option<u32>,
+    /// The processes of a container. They are ended last of all, as this program may end with them.
+    doomed: Option<FrozenTree>,
+}
+
 fn save(
-    (arguments, caller): (&DumpArguments, Option<&Caller>),
+    (arguments, caller, container): (&DumpArguments, Option<&Caller>, Option<&Inside>),
     found: &[(i32, Inventory)],
     sink: Sink,
     interrupt: &Interrupt,
-) -> Result<(StreamStats, usize, Option<u32>), Error> {
+) -> Result<Saved, Error> {
     make_whole(arguments.pid, found)?;
     if let Some((pid, _)) = found.iter().find(|(pid, _)| linux::landlock::confines(*pid) == Some(true)) {
         let text = "is in a Landlock sandbox, whose rules cannot be read: it is restored without them";
@@ -351,16 +394,22 @@ fn save(
         let what = "it has just made a child process".to_string();
         return Err(Error::Blocked(vec![Blocker { kind: "tree", what }]));
     }
-    match write(&mut frozen, (arguments, caller), sink, interrupt) {
+    match write(&mut frozen, (arguments, caller, container), sink, interrupt) {
         Ok((stats, images, holder)) => {
             let processes = frozen.pids().len();
+            if container.is_some() && !arguments.leave_running && !arguments.leave_stopped {
+                frozen.tracees_mut().try_for_each(|tracee| tracee.end_with_tracer())?;
+                return Ok(Saved { stats, processes, holder: None, doomed: Some(frozen) });
+            }
             let_go(frozen, arguments)?;
             // The files are linked after the freeze, so that no process waits for that.
-            if let (Location::Directory(to), false) = (Location::of(&arguments.to), arguments.with_programs) {
+            if let (Location::Directory(to), false) =
+                (Location::of(&arguments.to), arguments.with_programs || container.is_some())
+            {
                 programs::keep(&to, &images);
             }
             drop(images);
-            Ok((stats, processes, holder.map(Holder::stay)))
+            Ok(Saved { stats, processes, holder: holder.map(Holder::stay), doomed: None })
         }
         Err(error) => {
             // The processes run on whatever this returns. The first error is the one to report.
@@ -372,7 +421,7 @@ fn save(
 
 fn write(
     frozen: &mut FrozenTree,
-    (arguments, caller): (&DumpArguments, Option<&Caller>),
+    (arguments, caller, container): (&DumpArguments, Option<&Caller>, Option<&Inside>),
     sink: Sink,
     interrupt: &Interrupt,
 ) -> Result<(StreamStats, Vec<ProcessImage>, Option<Holder>), Error> {
@@ -382,6 +431,9 @@ fn write(
     blockers.extend(
         inspect::new_surroundings(frozen.pids(), Rules::Standalone).into_iter().map(|(_, blocker)| blocker),
     );
+    if let Some(Err(why)) = container.map(|inside| inside.container.add_to(&mut images)) {
+        blockers.push(Blocker { kind: "container", what: why.to_string() });
+    }
     if !blockers.is_empty() {
         return Err(Error::Blocked(blockers));
     }
@@ -392,6 +444,8 @@ fn write(
         return Err(Error::Blocked(unreachable));
     }
     marks::add(&frozen.pids(), &mut images);
+    // A container's temporary files are in the image, or cannot be looked for from outside.
+    images[0].supplement.temporaries.retain(|_| container.is_none());
     images[0].supplement.went_on = arguments.leave_running || arguments.leave_stopped;
     if !arguments.elsewhere {
         let obstacles = dry_run::obstacles(&images, objects.iter().map(|object| &object.image));
@@ -434,6 +488,10 @@ pub(super) fn stream<W: Write>(
     for image in &*images {
         stream.state(image)?;
     }
+    let container = images[0].supplement.container.as_mut();
+    let has_objects = container.is_some() || !objects.is_empty();
+    container
+        .map_or(Ok(()), |container| crate::container::files::write(container, &mut stream, is_called_off))?;
     for object in objects {
         stream.object(&object.image)?;
         object.for_each_run(|offset, bytes| match is_called_off() {
@@ -442,7 +500,7 @@ pub(super) fn stream<W: Write>(
         })?;
     }
     for index in 0..images.len() {
-        if index > 0 || !objects.is_empty() {
+        if index > 0 || has_objects {
             stream.process(index)?;
         }
         let carried = carried.get(&images[index].pid).map_or(&[][..], Vec::as_slice);

@@ -8,6 +8,7 @@ mod away;
 mod caller;
 mod checkpoints;
 mod child;
+mod container;
 mod dump;
 mod files;
 pub mod handover;
@@ -167,6 +168,16 @@ impl Location {
             true => Location::Stream,
             false => Location::Directory(text.to_path_buf()),
         }
+    }
+
+    /// This place for a process that works inside a container.
+    fn seen_from_inside(&self) -> Location {
+        let Location::Directory(path) = self else { return Location::Stream };
+        // An absolute symbolic link would lead into the container.
+        let path = std::path::absolute(path).unwrap_or_else(|_| path.clone());
+        let real =
+            |above: &std::path::Path| Some(above.canonicalize().ok()?.join(path.strip_prefix(above).ok()?));
+        Location::Directory(crate::container::outside(path.ancestors().find_map(real).unwrap_or(path)))
     }
 
     fn name(&self) -> String {

@@ -7,6 +7,7 @@
 
 use super::interrupt::Held;
 use super::{FAILED, Failure, NOT_MIGRATABLE, child};
+use crate::container::find::{is_in_restored_container, is_restorer};
 use crate::image::ProcessImage;
 use crate::inspect::tree;
 use linux::fork::{Side, exit_now, fork};
@@ -85,7 +86,7 @@ fn enter_as(ids: Option<(u32, u32)>) -> std::io::Result<()> {
 }
 
 /// The pipe from the first process to this program.
-pub struct Outside(File);
+pub struct Outside(pub(super) File);
 
 impl Outside {
     /// Reports that the restored process runs.
@@ -141,12 +142,6 @@ pub fn run(restore: impl FnOnce(Outside) -> Result<ExitCode, Failure>) -> Result
     }
 }
 
-fn is_restorer(pid: i32) -> bool {
-    let words = linux::proc::read(pid, "cmdline").unwrap_or_default();
-    let mut words = words.split(|&byte| byte == 0);
-    words.next().is_some_and(|name| name.ends_with(b"migckpt")) && words.next() == Some(b"restore")
-}
-
 /// A process and its first child, and so on.
 fn first_children(pid: i32) -> impl Iterator<Item = i32> {
     std::iter::successors(Some(pid), |&pid| tree::children(pid).first().copied())
@@ -189,7 +184,7 @@ impl Namespaces {
         // The owner of a user namespace decides what its mounts show, and may trace whoever enters it.
         let is_own =
             !differs(&"user") || fs::metadata(format!("/proc/{first}")).ok()?.uid() == geteuid().as_raw();
-        (is_restorer(first) && is_own).then_some(())?;
+        (is_restorer(first) && !is_in_restored_container(first) && is_own).then_some(())?;
         let names = ["user", "mnt", "pid"].into_iter().filter(differs);
         let files = names.map(|name| File::open(path(&first, name)).ok()).collect::<Option<_>>()?;
         Some(Namespaces { files, inner: status(pid)?.1.inner_id()? })
@@ -216,7 +211,10 @@ impl Namespaces {
 }
 
 /// Does `work` in a child, which gets this process' signals, and SIGTERM at its end.
-fn in_child(signals: &Held, work: impl FnOnce() -> Result<ExitCode, Failure>) -> Result<u8, Failure> {
+pub(super) fn in_child(
+    signals: &Held,
+    work: impl FnOnce() -> Result<ExitCode, Failure>,
+) -> Result<u8, Failure> {
     match fork(0, None).map_err(|errno| Failure::new(FAILED, "cannot start a process", errno, "try again"))? {
         Side::Parent(child) => child::wait_for(child, signals),
         Side::Child => {
@@ -228,7 +226,7 @@ fn in_child(signals: &Held, work: impl FnOnce() -> Result<ExitCode, Failure>) ->
 }
 
 /// Passes signals on to the first process until it has reported a status.
-fn attend(first: i32, mut told: File) -> Result<ExitCode, Failure> {
+pub(super) fn attend(first: i32, mut told: File) -> Result<ExitCode, Failure> {
     let lost = |errno: Errno| Failure::new(FAILED, "cannot wait for it", errno, "it runs on by itself");
     let signals = Held::hold().map_err(lost)?;
     loop {

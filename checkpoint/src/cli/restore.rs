@@ -1,6 +1,7 @@
 //! `migckpt restore`: brings a process back, and waits for it as if it had been started here.
 
 use super::child::wait_for;
+use super::container::{self, Place};
 use super::handover::{self, Carrier};
 use super::interrupt::Held;
 use super::own_pids::{self, Outside};
@@ -94,9 +95,40 @@ pub fn run(arguments: &RestoreArguments, carrier: &Carrier) -> Result<ExitCode, 
     let are_taken = || arguments.own_pids_if_taken && images.as_deref().is_some_and(own_pids::have_strangers);
     let terminal = Foreground::of_this_program().filter(|_| !arguments.detach);
     let own = std::process::id();
-    let status = match arguments.own_pids || !own_pids::may_choose() || are_taken() {
-        true => own_pids::run(|outside| restore(arguments, &newest, &before, Some(outside))),
-        false => restore(arguments, &newest, &before, None),
+    let location = Location::of(&arguments.image);
+    let mut stream =
+        StreamReader::new(place::open(&newest)?.0).map_err(|error| unreadable(&location, error))?;
+    let states = stream.states().map_err(|error| unreadable(&location, error))?;
+    let how = Standalone {
+        detach: arguments.detach,
+        no_input: location == Location::Stream || before.input == Input::Ended && !arguments.new_input,
+        other_files: arguments.other_files,
+        other_cpu: arguments.other_cpu,
+        changed_files: arguments.changed_files,
+        truncate_outputs: arguments.truncate_outputs,
+        again: place::was_restored(&location),
+        is_trial: arguments.dry_run,
+        empty_root: None,
+    };
+    let request = Request { arguments, newest: &newest, location, before: &before, how };
+    let status = if states[0].supplement.container.is_some() {
+        let location = request.location.seen_from_inside();
+        container::restore(states, stream, how, |images, stream, place| {
+            let (outside, empty_root) = match place {
+                Place::First(outside) => (Some(outside), None),
+                Place::Beside(clocks) => (None, Some(clocks)),
+            };
+            restore(
+                Request { location, how: Standalone { empty_root, ..how }, ..request },
+                images,
+                stream,
+                outside,
+            )
+        })
+    } else if arguments.own_pids || !own_pids::may_choose() || are_taken() {
+        own_pids::run(|outside| restore(request, states, stream, Some(outside)))
+    } else {
+        restore(request, states, stream, None)
     };
     if let Some(terminal) = terminal.filter(|_| own == std::process::id()) {
         terminal.take_back();
@@ -166,21 +198,29 @@ fn prepare(
     Ok((Preconditions { review, input, scratch }, writer))
 }
 
+fn unreadable(location: &Location, error: StreamError) -> Failure {
+    let what = format!("cannot read the image {}", location.name());
+    Failure::new(FAILED, what, error, "the image cannot be used; take another one")
+}
+
+/// What is to be restored, and how.
+struct Request<'a> {
+    arguments: &'a RestoreArguments,
+    /// The place that the user has named, and the image there.
+    location: Location,
+    newest: &'a Location,
+    before: &'a Preconditions,
+    how: Standalone,
+}
+
 /// Restores a process. `outside` is given if this program is the first process of a PID namespace.
 fn restore(
-    arguments: &RestoreArguments,
-    newest: &Location,
-    before: &Preconditions,
+    Request { arguments, location, newest, before, how }: Request<'_>,
+    mut images: Vec<ProcessImage>,
+    mut stream: StreamReader<Box<dyn std::io::Read>>,
     mut outside: Option<Outside>,
 ) -> Result<ExitCode, Failure> {
-    let location = Location::of(&arguments.image);
-    let (input, _) = place::open(newest)?;
-    let unreadable = |error: StreamError| {
-        let what = format!("cannot read the image {}", location.name());
-        Failure::new(FAILED, what, error, "the image cannot be used; take another one")
-    };
-    let mut stream = StreamReader::new(input).map_err(unreadable)?;
-    let mut images = stream.states().map_err(unreadable)?;
+    let is_container = images[0].supplement.container.is_some();
     before.review.amend(&mut images, arguments.dry_run);
     let (mut numbers, mut trial) = (Numbers::default(), Trial::default());
     if let Some((saved, copied)) = &before.scratch {
@@ -199,18 +239,12 @@ fn restore(
             next: "save the process again without what is named above".into(),
         });
     }
-    if location == Location::Stream && std::path::Path::new(&format!("/proc/{}", images[0].pid)).exists() {
-        place::take_in(stream.input()).map_err(|error| unreadable(error.into()))?;
+    if location == Location::Stream
+        && !is_container
+        && std::path::Path::new(&format!("/proc/{}", images[0].pid)).exists()
+    {
+        place::take_in(stream.input()).map_err(|error| unreadable(&location, error.into()))?;
     }
-    let how = Standalone {
-        detach: arguments.detach,
-        no_input: location == Location::Stream || before.input == Input::Ended && !arguments.new_input,
-        other_files: arguments.other_files,
-        other_cpu: arguments.other_cpu,
-        changed_files: arguments.changed_files,
-        truncate_outputs: arguments.truncate_outputs,
-        again: place::was_restored(&location),
-    };
     let signals =
         Held::hold().map_err(|errno| Failure::new(FAILED, "cannot hold signals back", errno, "try again"))?;
     let directory = match &location {
@@ -243,8 +277,12 @@ fn restore(
         );
     }
     if arguments.dry_run {
-        // Dropping the processes ends them.
-        drop(restored);
+        // Dropping the processes ends them. A PID 1 ends only with its tracer.
+        if how.empty_root.is_some() {
+            std::mem::forget(restored)
+        } else {
+            drop(restored)
+        }
         line(&format!("process {} can be restored", image.pid));
         return Ok(ExitCode::SUCCESS);
     }
@@ -254,12 +292,22 @@ fn restore(
     if !arguments.detach {
         restored.take_terminal(image);
     }
+    let unsafe_for = |error: std::io::Error| {
+        Failure::new(FAILED, "cannot close this program to the container", error, "try again")
+    };
+    if is_container {
+        nix::sys::prctl::set_dumpable(false).map_err(|errno| unsafe_for(errno.into()))?;
+    }
     let pid = restored.release().map_err(|error| {
         if !how.again {
             place::unmark_restored(&location);
         }
         failure(image, &error)
     })?;
+    if is_container {
+        drop(stream);
+        container::give_up_rights().map_err(unsafe_for)?;
+    }
     if let Some(outside) = &mut outside {
         outside.tell_running();
     }
@@ -276,6 +324,9 @@ fn restore(
             line(&format!("process {pid} restored"));
         }
         return Ok(outside.map_or(ExitCode::SUCCESS, |outside| outside.end(0)));
+    }
+    if how.empty_root.is_some() {
+        return Ok(ExitCode::SUCCESS);
     }
     let status = wait_for(pid, &signals)?;
     Ok(outside.map_or(ExitCode::from(status), |outside| outside.end(status)))

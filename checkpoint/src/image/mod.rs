@@ -7,6 +7,7 @@
 use serde::{Deserialize, Serialize};
 
 pub mod codec;
+pub mod container;
 pub mod cpu;
 mod files;
 pub mod inherited;

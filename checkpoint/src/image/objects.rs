@@ -61,6 +61,8 @@ pub enum ObjectKind {
         /// contents there count, not the image's.
         removed: bool,
     },
+    /// The contents of all files that the image holds of a container ([`super::container::FileImage`]).
+    ContainerFiles,
 }
 
 impl ObjectImage {
@@ -83,6 +85,7 @@ impl ObjectImage {
             ObjectKind::SharedAnon => format!("shared memory {}", self.key.1),
             ObjectKind::Memfd { name, .. } => format!("the memfd {}", String::from_utf8_lossy(name)),
             ObjectKind::Deleted { path, .. } => format!("the deleted file {}", String::from_utf8_lossy(path)),
+            ObjectKind::ContainerFiles => "the files of its container".into(),
             ObjectKind::SysV { .. } => format!("System V segment {}", self.key.1),
         }
     }

@@ -60,6 +60,8 @@ pub struct SupplementImage {
     pub temporaries: Vec<Temporary>,
     /// The terminal from which they were started, if they were in its foreground.
     pub foreground: Option<ForegroundImage>,
+    /// The container in which the processes run.
+    pub container: Option<Box<super::container::ContainerImage>>,
 }
 
 /// The state of a terminal whose other side is not in the image.

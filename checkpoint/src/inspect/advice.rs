@@ -47,9 +47,8 @@ fn for_image(kind: &str) -> &'static str {
         }
         "lock" => "try again when the program has released the lock",
         "tree" => "save the process that started them all, with --tree",
-        "namespace" => {
-            "save it from inside of its container (docker exec, nsenter -a -t PID), with a migckpt that runs there"
-        }
+        "namespace" => "save a container by itself: name the PID of its first process",
+        "container" => "see what docs/containers.md says about images",
         "kernel" | "cpu" | "identity" => "start the program without what is named: no image can carry that",
         _ => "end what is named, or try again when the program has closed it",
     }

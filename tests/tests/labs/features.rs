@@ -71,6 +71,7 @@ const MAPPED_FILES: &str = "tests/tests/labs/memory/mapped_files.rs";
 const PROGRAMS: &str = "tests/programs/list.rs";
 const MOVED: &str = "tests/tests/labs/workloads/victims.rs";
 const RIGHTS: &str = "tests/tests/labs/identity/rights.rs";
+const CONTAINER_IMAGES: &str = "tests/tests/labs/identity/container_images.rs";
 const CONTAINERS: &str = "tests/tests/labs/identity/containers.rs";
 const SANDBOXES: &str = "tests/tests/labs/identity/sandboxes.rs";
 const URINGS: &str = "checkpoint/tests/roundtrip/files/urings.rs";

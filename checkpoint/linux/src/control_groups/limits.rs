@@ -158,7 +158,11 @@ impl LimitedGroup {
         Ok(group)
     }
 
-    /// Puts a process into the group. The memory that it has by now is not counted there.
+    pub fn is_unused(&self) -> bool {
+        self.0.iter().all(|folder| read(folder, "cgroup.procs").is_empty())
+    }
+
+    /// Puts a process into the group; 0 is the caller. The memory that it has by now is not counted there.
     pub fn take(&self, pid: i32) -> io::Result<()> {
         self.0.iter().try_for_each(|folder| write(&folder.join("cgroup.procs"), &pid.to_string()))
     }

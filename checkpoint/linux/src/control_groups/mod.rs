@@ -4,6 +4,7 @@ mod limits;
 
 pub use limits::{LimitedGroup, Limits};
 
+use std::os::fd::AsRawFd;
 use std::path::{Path, PathBuf};
 
 /// This process' own control group in the hierarchy that has this controller. An empty name stands for the
@@ -80,4 +81,32 @@ pub fn uncount(pid: i32) -> std::io::Result<()> {
         limited_folders(pid).iter().any(|(_, limits)| limits.as_ref().is_ok_and(|it| it.tasks.is_some()));
     let own = counts.then(|| own_group("pids").or_else(|| own_group(""))).flatten();
     own.map_or(Ok(()), |own| std::fs::write(own.join("cgroup.procs"), pid.to_string()))
+}
+
+/// Whether the groups of a process have rules for devices that this one's have not.
+pub fn restricts_devices(pid: i32) -> bool {
+    let mounts = crate::proc::text("self", "mountinfo").unwrap_or_default();
+    let rules = |pid: i32| {
+        let groups = crate::proc::text(pid, "cgroup").unwrap_or_default();
+        let [first, second] = ["devices", ""].map(|name| folders(&mounts, &groups, name).into_iter().next());
+        (
+            first.and_then(|it| std::fs::read(it.join("devices.list")).ok()),
+            second.and_then(|it| device_programs(&it)),
+        )
+    };
+    let (theirs, ours) = (rules(pid), rules(std::process::id() as i32));
+    theirs.0 != ours.0 || theirs.1 > ours.1
+}
+
+/// The number of BPF programs that judge the devices of a group of version 2. Only root is told.
+fn device_programs(group: &Path) -> Option<u32> {
+    /// `BPF_PROG_QUERY`, `BPF_CGROUP_DEVICE` and `BPF_F_QUERY_EFFECTIVE` (linux/bpf.h).
+    const QUERY: (i32, u32, u32) = (16, 6, 1);
+    let group = std::fs::File::open(group).ok()?;
+    // The `query` of `union bpf_attr`: the group, the hook, flags, and at index 6 the count.
+    let mut query = [0u32; 16];
+    query[..3].copy_from_slice(&[group.as_raw_fd() as u32, QUERY.1, QUERY.2]);
+    // SAFETY: the kernel reads and writes only `query`, which has the length that it is told and holds no pointer.
+    (unsafe { libc::syscall(libc::SYS_bpf, QUERY.0, query.as_mut_ptr(), size_of_val(&query)) } == 0)
+        .then_some(query[6])
 }

@@ -2,7 +2,8 @@
 
 use nix::NixPath;
 use nix::errno::Errno;
-use std::os::fd::{AsRawFd, BorrowedFd, OwnedFd};
+use std::ffi::CStr;
+use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
 use std::path::Path;
 
 /// `OPEN_TREE_CLONE`, `FSOPEN_CLOEXEC`, `FSPICK_CLOEXEC` and `FSMOUNT_CLOEXEC`; `FSCONFIG_CMD_CREATE` and `_RECONFIGURE` (linux/mount.h).
@@ -23,13 +24,25 @@ pub fn without_submounts(path: &Path) -> Result<OwnedFd, Errno> {
     })?)
 }
 
+/// A mount of the file or folder at `place`.
+pub fn copy(place: BorrowedFd<'_>, with_submounts: bool) -> Result<OwnedFd, Errno> {
+    let flags =
+        CLONE | libc::O_CLOEXEC | libc::AT_EMPTY_PATH | if with_submounts { libc::AT_RECURSIVE } else { 0 };
+    // SAFETY: the kernel reads a constant string.
+    own(unsafe { libc::syscall(libc::SYS_open_tree, place.as_raw_fd(), c"".as_ptr(), flags) })
+}
+
+/// Whether a place is the root of a mount.
+pub fn is_root(place: BorrowedFd<'_>) -> bool {
+    let found = crate::statx::statx_fd(place, libc::AT_STATX_DONT_SYNC);
+    found.is_ok_and(|found| found.stx_attributes & libc::STATX_ATTR_MOUNT_ROOT as u64 != 0)
+}
+
 /// Mounts the file or folder `from` over a path.
 pub fn bind(from: std::os::fd::BorrowedFd<'_>, over: &Path) -> Result<(), Errno> {
     /// `MOVE_MOUNT_F_EMPTY_PATH`.
     const FROM_DESCRIPTOR: u32 = 4;
-    let flags = CLONE | libc::O_CLOEXEC | libc::AT_EMPTY_PATH;
-    // SAFETY: the kernel reads a constant string.
-    let copy = own(unsafe { libc::syscall(libc::SYS_open_tree, from.as_raw_fd(), c"".as_ptr(), flags) })?;
+    let copy = copy(from, false)?;
     // SAFETY: the kernel reads two strings that outlive the call.
     let moved = over.with_nix_path(|over| unsafe {
         libc::syscall(
@@ -47,21 +60,28 @@ pub fn bind(from: std::os::fd::BorrowedFd<'_>, over: &Path) -> Result<(), Errno>
 /// Like [`without_submounts`], but its programs give no rights, its devices do not open, and no later mount reaches it.
 pub fn without_privileges(path: &Path) -> Result<OwnedFd, Errno> {
     let mount = without_submounts(path)?;
+    restrict(mount.as_fd(), libc::MOUNT_ATTR_NOSUID | libc::MOUNT_ATTR_NODEV, false)?;
+    Ok(mount)
+}
+
+/// Adds attributes (`MOUNT_ATTR_*`) to a mount, and keeps later mounts from reaching it.
+pub fn restrict(mount: BorrowedFd<'_>, attributes: u64, with_submounts: bool) -> Result<(), Errno> {
+    let cleared = if attributes & libc::MOUNT_ATTR__ATIME != 0 { libc::MOUNT_ATTR__ATIME } else { 0 };
     // `struct mount_attr`: what to set, what to clear, the propagation, a user namespace.
-    let wanted: [u64; 4] = [libc::MOUNT_ATTR_NOSUID | libc::MOUNT_ATTR_NODEV, 0, libc::MS_PRIVATE, 0];
+    let wanted: [u64; 4] = [attributes, cleared, libc::MS_PRIVATE, 0];
+    let flags = libc::AT_EMPTY_PATH | if with_submounts { libc::AT_RECURSIVE } else { 0 };
     // SAFETY: the kernel reads a constant string, and `wanted`, which has the length that it is told.
     Errno::result(unsafe {
-        let (empty, length) = (libc::AT_EMPTY_PATH, size_of_val(&wanted));
         libc::syscall(
             libc::SYS_mount_setattr,
             mount.as_raw_fd(),
             c"".as_ptr(),
-            empty,
+            flags,
             wanted.as_ptr(),
-            length,
+            size_of_val(&wanted),
         )
-    })?;
-    Ok(mount)
+    })
+    .map(drop)
 }
 
 /// Puts such a mount on a folder.
@@ -82,16 +102,21 @@ fn command(context: &OwnedFd, command: u32) -> Result<(), Errno> {
     .map(drop)
 }
 
-/// A new tmpfs, which has no mount yet.
-fn new_tmpfs() -> Result<OwnedFd, Errno> {
-    // SAFETY: the kernel reads a constant string.
-    let context = own(unsafe { libc::syscall(libc::SYS_fsopen, c"tmpfs".as_ptr(), CLOEXEC) })?;
+/// A new file system, which has no mount yet.
+fn create(kind: &CStr) -> Result<OwnedFd, Errno> {
+    // SAFETY: the kernel reads a string that outlives the call.
+    let context = own(unsafe { libc::syscall(libc::SYS_fsopen, kind.as_ptr(), CLOEXEC) })?;
     command(&context, CREATE).map(|()| context)
+}
+
+/// The root of a new file system of this kind.
+pub fn new(kind: &CStr) -> Result<OwnedFd, Errno> {
+    mount(&create(kind)?)
 }
 
 /// The root of a new tmpfs, in which everybody may make files.
 pub fn scratch_folder() -> Result<OwnedFd, Errno> {
-    mount(&new_tmpfs()?)
+    new(c"tmpfs")
 }
 
 fn mount(context: &OwnedFd) -> Result<OwnedFd, Errno> {
@@ -115,7 +140,7 @@ pub struct TakenNumbers(#[expect(dead_code, reason = "they only have to exist")]
 impl TakenNumbers {
     /// Takes all free numbers `0:N` below this one. The next file system without a disk gets it, if it is free.
     pub fn below(first: u64) -> Result<TakenNumbers, Errno> {
-        let mut all = (0..first).map(|_| new_tmpfs()).collect::<Result<Vec<_>, _>>()?;
+        let mut all = (0..first).map(|_| create(c"tmpfs")).collect::<Result<Vec<_>, _>>()?;
         // Only a mount tells its number, and its end is slow. So the search begins at the top.
         while let Some(context) = all.pop() {
             let root = mount(&context)?;

@@ -4,7 +4,7 @@ mod pids;
 mod users;
 
 pub use pids::{PidNamespace, inner_group, inner_id, inner_parent, inner_session};
-pub use users::UserMaps;
+pub use users::{UserMaps, owner, users_down_to};
 
 use crate::proc;
 use nix::fcntl::{OFlag, open};

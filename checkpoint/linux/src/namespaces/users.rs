@@ -2,9 +2,12 @@
 
 use super::Namespaces;
 use crate::proc;
+use nix::errno::Errno;
 use serde::{Deserialize, Serialize};
 use std::fs::{self, File};
 use std::io;
+use std::os::fd::AsRawFd;
+use std::os::unix::fs::MetadataExt;
 
 /// A range of ids: the first one inside, the first one as this program knows it, and their number.
 type Range = [u32; 3];
@@ -59,18 +62,50 @@ impl UserMaps {
     pub fn make(&self) -> io::Result<File> {
         // A zombie keeps its credentials.
         let child = crate::fork::ended_child_with(libc::CLONE_NEWUSER | libc::CLONE_FILES)?;
+        let made = self.give(child).and_then(|()| File::open(format!("/proc/{child}/ns/user")));
+        crate::wait::child(child)?;
+        made
+    }
+
+    /// Gives these maps to the new user namespace of a child.
+    pub fn give(&self, child: i32) -> io::Result<()> {
         let path = |name: &str| format!("/proc/{child}/{name}");
         let write = |name, ranges: &[Range]| {
             let lines = ranges.iter().map(|[inner, outer, count]| format!("{inner} {outer} {count}\n"));
             if ranges.is_empty() { Ok(()) } else { fs::write(path(name), lines.collect::<String>()) }
         };
-        let made = fs::write(path("setgroups"), &self.sets_groups)
-            .and_then(|()| write("uid_map", &self.users))
-            .and_then(|()| write("gid_map", &self.groups))
-            .and_then(|()| File::open(path("ns/user")));
-        crate::wait::child(child)?;
-        made
+        fs::write(path("setgroups"), &self.sets_groups)?;
+        write("uid_map", &self.users).and_then(|()| write("gid_map", &self.groups))
     }
+
+    /// Whether the namespace has a user and a group with these numbers inside.
+    pub fn has_inner(&self, (user, group): (u32, u32)) -> bool {
+        let has = |ranges: &[Range], id: u32| {
+            ranges.iter().any(|&[first, _, count]| id.wrapping_sub(first) < count)
+        };
+        has(&self.users, user) && has(&self.groups, group)
+    }
+}
+
+/// The user namespaces below this program's down to that of a process, the outermost first (ioctl_nsfs(2)).
+pub fn users_down_to(pid: i32) -> io::Result<Vec<File>> {
+    let (ours, mut next) =
+        (fs::metadata("/proc/self/ns/user")?.ino(), File::open(format!("/proc/{pid}/ns/user"))?);
+    let mut line = Vec::new();
+    while next.metadata()?.ino() != ours {
+        // SAFETY: the request takes no argument.
+        let parent = Errno::result(unsafe { libc::ioctl(next.as_raw_fd(), libc::NS_GET_PARENT) })?;
+        line.insert(0, std::mem::replace(&mut next, crate::fd::own(parent).into()));
+    }
+    Ok(line)
+}
+
+/// The user who has made a user namespace.
+pub fn owner(namespace: &File) -> io::Result<u32> {
+    let mut user = 0u32;
+    // SAFETY: the kernel writes one `uid_t`, which outlives the call.
+    Errno::result(unsafe { libc::ioctl(namespace.as_raw_fd(), libc::NS_GET_OWNER_UID, &raw mut user) })?;
+    Ok(user)
 }
 
 #[cfg(test)]

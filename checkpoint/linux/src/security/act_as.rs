@@ -80,7 +80,11 @@ fn become_other(who: &Impersonation<'_>) -> Result<(), Errno> {
     // act on this process' only thread.
     unsafe {
         Errno::result(libc::prctl(libc::PR_SET_SECUREBITS, KEEP))?;
-        Errno::result(libc::syscall(libc::SYS_setgroups, groups.len(), groups.as_ptr()))?;
+        match Errno::result(libc::syscall(libc::SYS_setgroups, groups.len(), groups.as_ptr())) {
+            // Root of a user namespace may lack this right too.
+            Err(Errno::EPERM) if (uid, gid) == own => {}
+            set => _ = set?,
+        }
         Errno::result(libc::syscall(libc::SYS_setresgid, gid, gid, gid))?;
         Errno::result(libc::syscall(libc::SYS_setresuid, uid, uid, uid))?;
     }

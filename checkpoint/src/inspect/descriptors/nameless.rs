@@ -16,7 +16,7 @@ pub fn is_nameless(file: &OpenFile) -> bool {
 
 /// The reason why the contents of a nameless file cannot be carried, if it can be seen.
 pub fn why_not(file: &OpenFile, meta: &fs::Metadata) -> Option<String> {
-    if file.kind.is_memfd() {
+    if file.kind.is_memfd() || crate::container::descriptors::is_named_outside(file) {
         return None;
     }
     let name = String::from_utf8_lossy(&file.link);

@@ -42,6 +42,7 @@ pub fn mark_internal(pid: i32, family: &Family, image: &mut FilesImage) {
     for file in image.files.iter_mut().filter(|file| is_pipe(file)) {
         // Other processes' tables are read only if the answer depends on them.
         let alone = ends.contains_key(&identity(file))
+            && !crate::container::descriptors::leads_outside(identity(file))
             && match file.link.first() {
                 Some(b'/') => !family.is_fifo_outside(identity(file)),
                 _ => family.owns_pipes() || !family.is_pipe_outside(file.stat.1),

@@ -263,7 +263,7 @@ pub fn holder(ino: u64) -> Option<String> {
     holders_outside(&[]).get(&ino).map(|&pid| process(pid))
 }
 
-fn holders_outside(family: &[i32]) -> BTreeMap<u64, i32> {
+pub(crate) fn holders_outside(family: &[i32]) -> BTreeMap<u64, i32> {
     strangers_to(family).flat_map(|pid| held_by(pid).map(move |ino| (ino, pid))).collect()
 }
 

@@ -134,6 +134,14 @@ impl<'a> Family<'a> {
         Ok(())
     }
 
+    /// Gives a root that was made empty its descriptors and its terminal.
+    pub(super) fn furnish_root(&mut self, hooks: &mut dyn Hooks) -> Result<(), RestoreError> {
+        let Some(Some(root)) = self.members.first_mut() else { return Ok(()) };
+        hooks.give_files(0, self.images, &mut root.tracee)?;
+        let image = &self.images[0];
+        if image.sid == image.pid { hooks.session_made(image.sid, &mut root.tracee) } else { Ok(()) }
+    }
+
     /// Creates all processes, and fills them with the memory that comes from `stream`.
     pub fn fill<R: Read>(
         &mut self,

@@ -246,6 +246,7 @@ impl Made {
             (ObjectKind::Deleted { path, temporary }, _) => {
                 nameless::create(path, *temporary).map(Storage::File).map_err(Into::into)
             }
+            (ObjectKind::ContainerFiles, _) => Err(std::io::ErrorKind::InvalidData.into()),
             (ObjectKind::SysV { key, removed }, _) => segment(&image, *key, *removed).map(Storage::Segment),
         };
         let what = what.map_err(failed)?;

@@ -240,7 +240,9 @@ impl<'a> Sockets<'a> {
             let done = done.map_err(|source| RestoreError::file(what, source))?;
             return done.map_err(|errno| failed(image, what, errno));
         }
-        let who = Impersonation { pid: Some(ids.pid), ids: Some((ids.uid, ids.gid, &groups)) };
+        // PID 1 is never free.
+        let who =
+            Impersonation { pid: (ids.pid != 1).then_some(ids.pid), ids: Some((ids.uid, ids.gid, &groups)) };
         match shell::act_under(ids.pid, || act_many(&who, &work)) {
             Err(Errno::EEXIST) => Err(shell::taken(ids.pid)),
             other => other.map_err(|errno| failed(image, what, errno)),

@@ -112,7 +112,7 @@ pub fn send_one(
         }
         Ok([0; 2])
     };
-    let done = match message.ids.filter(|_| !is_move) {
+    let done = match message.ids.filter(|ids| !is_move && ids.pid != 1) {
         // A process with that PID must be there (unix(7), SCM_CREDENTIALS).
         Some(ids) => match act_under(ids.pid, || {
             act(&Impersonation { pid: Some(ids.pid), ..Impersonation::default() }, all)

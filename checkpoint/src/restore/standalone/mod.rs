@@ -63,6 +63,10 @@ pub struct Standalone {
     pub truncate_outputs: bool,
     /// The image was restored before: its processes may have gone on since it was made.
     pub again: bool,
+    /// The processes are ended before they run.
+    pub is_trial: bool,
+    /// The root is there already, as an empty task with these clocks. Only so can it be PID 1.
+    pub empty_root: Option<Clocks>,
 }
 
 /// Longest wait for the end of processes that were killed.
@@ -101,7 +105,9 @@ fn rebuild_in<R: Read>(
     placed: Option<ahead::Placed>,
     renumbered: &Numbers,
 ) -> Result<Restored, RestoreError> {
-    check_family(images, &made_ahead(placed.as_ref()))?;
+    let mut there = made_ahead(placed.as_ref());
+    there.extend(how.empty_root.and(images.first()).map(|root| root.pid));
+    check_family(images, &there)?;
     crate::image::streams::Streams::of_table(&images[0].files).name_in(images);
     allocation::fit(images);
     let changes = Changes::find(images, how, copies)?;
@@ -149,9 +155,16 @@ fn rebuild_all<R: Read>(
             (Clocks::GoOn, tasks.into_family(prefills, images, [options; 2])?)
         }
         None => {
-            let (clocks, for_children) = clocks::continue_from(&images[0])?;
-            let root = shell::spawn(images[0].pid, &images[0].files, |keep| here.set_up_root(images, keep))?;
-            drop(for_children);
+            let (clocks, root) = match how.empty_root {
+                Some(clocks) => (clocks, images[0].pid),
+                None => {
+                    let (clocks, _for_children) = clocks::continue_from(&images[0])?;
+                    (
+                        clocks,
+                        shell::spawn(images[0].pid, &images[0].files, |keep| here.set_up_root(images, keep))?,
+                    )
+                }
+            };
             let root = Tracee::freeze(root).inspect_err(|_| {
                 let _ = wait::kill(root, libc::SIGKILL);
             })?;
@@ -173,6 +186,9 @@ fn rebuild_all<R: Read>(
         }
     };
     family.forget_parent_death()?;
+    if how.empty_root.is_some() {
+        family.furnish_root(&mut here)?;
+    }
     family.fill(stream, &mut here)?;
     family.finish(&mut here, renumbered)?;
     let tracees = family.into_tracees();
@@ -223,7 +239,12 @@ impl LocalFiles {
         if images[0].sid == images[0].pid {
             self.shared.terminals.control(images[0].sid)?;
         }
-        table::build(&images[0].files, &self.shared.given[0], self.how.no_input, keep)
+        table::build(&images[0].files, &self.shared.given[0], self.how.no_input, keep)?;
+        if images[0].supplement.container.is_some() {
+            // The restorer's working directory is outside of the container.
+            nix::unistd::chdir("/").map_err(failed("entering its container"))?;
+        }
+        Ok(())
     }
 }
 
@@ -430,6 +451,12 @@ fn ids_of(image: &ProcessImage) -> impl Iterator<Item = i32> {
     std::iter::once(image.pid).chain(zombies).chain(threads)
 }
 
+/// The numbers that a process has, or names as those of its group and session.
+pub fn numbers_of(image: &ProcessImage) -> impl Iterator<Item = i32> {
+    let related = image.zombies.iter().flat_map(|zombie| [zombie.pgid, zombie.sid]);
+    ids_of(image).chain([image.pgid, image.sid]).chain(related)
+}
+
 /// Fails if a PID or TID is not positive, or a thread's TID is in use.
 fn check_standalone(image: &ProcessImage) -> Result<(), RestoreError> {
     if image.pid <= 0 || image.threads.iter().any(|thread| thread.tid <= 0) {
@@ -444,7 +471,7 @@ fn check_standalone(image: &ProcessImage) -> Result<(), RestoreError> {
 }
 
 /// Joins a session and a process group, as far as the terminal and the program that waits for this one allow.
-fn join_group(image: &ProcessImage, how: Standalone) -> Result<(), RestoreError> {
+pub fn join_group(image: &ProcessImage, how: Standalone) -> Result<(), RestoreError> {
     let has_terminal = image.files.files.iter().any(|file| file.kind == FileKind::Tty);
     let own_session = image.sid == image.pid && !has_terminal;
     let result = if how.detach || own_session {

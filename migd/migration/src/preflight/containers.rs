@@ -2,10 +2,11 @@
 
 use super::is_restorer;
 use crate::resources::checkpoints::subject::Subject;
+use checkpoint::container::find::is_reaper;
 use checkpoint::deputy::WITNESS_NAME;
 use checkpoint::inspect::{Blocker, tree};
 use linux::namespaces::{Namespaces, inner_id};
-use linux::proc::{self, status::Stat, status::Status};
+use linux::proc::{self, status::Status};
 use nix::fcntl::{OFlag, OpenHow, ResolveFlag, open, openat2};
 use nix::sys::stat::{Mode, fstat};
 use nix::sys::statfs::{PROC_SUPER_MAGIC, fstatfs};
@@ -24,15 +25,6 @@ fn is_apart(one: i32, other: i32) -> bool {
         || matches!([one, other].map(|pid| proc::link(pid, "ns/time")), [Ok(one), Ok(other)] if one != other);
     Namespaces::of(one).differences(&Namespaces::of(other)).next().is_some()
         || is_restorer(one) && has_other_clocks()
-}
-
-/// Whether a process is the first one of a PID namespace, and still runs the program that has made that. It only waits for orphans,
-/// and its program is mostly not among the files of its container.
-fn is_reaper(pid: i32) -> bool {
-    /// `PF_FORKNOEXEC` among the flags in `stat` (include/linux/sched.h).
-    const HAS_NOT_EXECUTED: u64 = 0x40;
-    let flags = || Stat::read(pid).ok()?.number(9);
-    inner_id(pid) == Some(1) && flags().is_some_and(|flags| flags & HAS_NOT_EXECUTED != 0)
 }
 
 /// Whether a process keeps namespaces for this child of its own, and so stays at home when the child moves.

@@ -5,6 +5,8 @@ pub mod containers;
 pub mod limits;
 pub mod shareable;
 
+pub use checkpoint::container::find::is_restorer;
+
 use crate::rights;
 use api::{Blocker, Explanation};
 use checkpoint::dump::sockets::moving;
@@ -33,14 +35,6 @@ const FREEZE_MS_PER_GIB: u64 = 25;
 
 /// Pauses before processes that have a blocker are looked at again, ms.
 const LOOK_AGAIN_MS: [u64; 3] = [5, 20, 50];
-
-/// Whether a process is `migckpt restore`, which stands for the processes that it has restored.
-pub fn is_restorer(pid: i32) -> bool {
-    let command = linux::proc::read(pid, "cmdline").unwrap_or_default();
-    let mut words = command.split(|&byte| byte == 0);
-    let program = words.next().and_then(|path| path.rsplit(|&byte| byte == b'/').next());
-    program == Some(b"migckpt") && words.next() == Some(b"restore")
-}
 
 /// Advice for the user about blockers.
 pub fn advice(blockers: &[Blocker]) -> String {

@@ -1,8 +1,8 @@
 //! Rows of the feature table about processes.
 
 use super::{
-    CONTAINERS, Feature, GUEST_VIEW, Instead, JOBS, LEADERS, MOVED_TREES, OPEN_FILES, ORDINARY_USER,
-    PROGRAMS, Refused, SHARES, TREE, TREES, TREES_EDGES, VICTIMS, Yes,
+    CONTAINER_IMAGES, CONTAINERS, Feature, GUEST_VIEW, Instead, JOBS, LEADERS, MOVED_TREES, OPEN_FILES,
+    ORDINARY_USER, PROGRAMS, Refused, SHARES, TREE, TREES, TREES_EDGES, VICTIMS, Yes,
 };
 
 pub const FEATURES: &[Feature] = &[
@@ -33,7 +33,7 @@ pub const FEATURES: &[Feature] = &[
     ("32-bit programs", Refused(TREE, "it is a 32-bit program"), Refused(TREE, "it is a 32-bit program"), ""),
     (
         "containers",
-        Refused(TREE, "namespace (a container?)"),
+        Yes(CONTAINER_IMAGES, "a_container_of_bubblewrap_is_saved_and_restored"),
         Yes(CONTAINERS, "a_container_of_bubblewrap_moves"),
         "see [containers](containers.md)",
     ),

@@ -18,7 +18,7 @@ pub const FEATURES: &[Feature] = &[
             "entered where they are allowed, exist and free it from no limit; else those of the command that restores",
         ),
         Instead("those of the node that it runs on"),
-        "",
+        "the [limits](containers.md#limits-of-control-groups) of its own groups move with it",
     ),
     (
         "a local descriptor table (modify_ldt)",

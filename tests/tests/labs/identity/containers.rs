@@ -11,13 +11,14 @@ const FILTERED: &str = include_str!("../../../programs/identity/containers/filte
 const FIRST: &str = include_str!("../../../programs/identity/containers/first.py");
 const LIMITED: &str = include_str!("../../../programs/identity/containers/limited.py");
 /// Makes `/srv/image`, the root of a container that gets this machine's `/usr`.
-const IMAGE: &str = "mkdir /srv/image; cd /srv/image; mkdir -p usr proc dev sys etc srv/w; mkdir -m 1777 tmp
+pub const IMAGE: &str =
+    "mkdir /srv/image; cd /srv/image; mkdir -p usr proc dev sys etc srv/w; mkdir -m 1777 tmp
     for name in bin lib lib64 sbin; do ln -s usr/$name $name; done; cp /etc/passwd /etc/group etc";
-const USER: &str = "setpriv --reuid 65534 --regid 65534 --clear-groups";
-const BUBBLEWRAP: &str = "bwrap --unshare-all --hostname box --ro-bind / / --tmpfs /tmp --proc /proc --dev /dev \
+pub const USER: &str = "setpriv --reuid 65534 --regid 65534 --clear-groups";
+pub const BUBBLEWRAP: &str = "bwrap --unshare-all --hostname box --ro-bind / / --tmpfs /tmp --proc /proc --dev /dev \
     --bind /srv/w /srv/w";
 
-fn has(program: &str) -> bool {
+pub fn has(program: &str) -> bool {
     let is_there = Path::new(program).exists();
     if !is_there {
         skip(&format!("{program} is not installed"));
@@ -26,7 +27,7 @@ fn has(program: &str) -> bool {
 }
 
 /// Starts the job `box` in a new folder `/srv/w`, and waits until its program is ready. `how`: the words before `python3`.
-fn start(lab: &Lab, how: &str, program: &str) -> Running {
+pub fn start(lab: &Lab, how: &str, program: &str) -> Running {
     lab.sh("node1", "rm -rf /srv/w; mkdir -m 777 /srv/w; install -m 600 -o 9 /dev/null /srv/w/secret").ok();
     lab.put("w/job.py", program);
     let mut running =
@@ -83,17 +84,24 @@ fn a_container_of_bubblewrap_moves() {
     }
 }
 
-#[test]
-fn a_container_of_apptainer_moves() {
-    let lab = still_lab!(3);
+/// Makes `/srv/image`. Returns a command that ends in a list of binds, and the options for all namespaces. `None`: the test is skipped.
+pub fn apptainer(lab: &Lab) -> Option<(String, &'static str)> {
     let folder = systest::build::binaries().with_file_name("programs").join("apptainer/bin");
     let apptainer =
         format!("env HOME=/tmp PATH={}:/usr/bin:/bin apptainer exec --bind /usr:/usr:ro", folder.display());
     let options = "--containall --net --network none --hostname box --writable-tmpfs";
     lab.sh("node1", IMAGE).ok();
     if lab.sh("node1", &format!("cd /; {USER} {apptainer} {options} /srv/image true")).status != 0 {
-        return skip("an ordinary user cannot run Apptainer here: run tests/setup, with micromamba");
+        skip("an ordinary user cannot run Apptainer here: run tests/setup, with micromamba");
+        return None;
     }
+    Some((apptainer, options))
+}
+
+#[test]
+fn a_container_of_apptainer_moves() {
+    let lab = still_lab!(3);
+    let Some((apptainer, options)) = apptainer(&lab) else { return };
     moves_unchanged(
         &lab,
         &format!("{USER} mosrun -J box {apptainer},/srv/w {options} --pwd /srv/w /srv/image"),
@@ -108,17 +116,24 @@ fn a_container_of_apptainer_moves() {
     );
 }
 
-#[test]
-fn a_container_of_podman_moves() {
-    let lab = still_lab!(3);
+/// Makes the image `image`. Returns the command that runs a container. `None`: the test is skipped.
+pub fn podman(lab: &Lab) -> Option<String> {
     let podman = "podman --root /srv/pods --runroot /run/pods --runtime runc --cgroup-manager cgroupfs --events-backend none";
     // podman's own limits may be above those of this machine.
     let run = format!("{podman} run --rm --ulimit host --network none -v /usr:/usr:ro");
     if lab.sh("node1", &format!("{IMAGE}; tar -c . | {podman} import - image && {run} image true")).status
         != 0
     {
-        return skip("podman cannot run a container here");
+        skip("podman cannot run a container here");
+        return None;
     }
+    Some(run)
+}
+
+#[test]
+fn a_container_of_podman_moves() {
+    let lab = still_lab!(3);
+    let Some(run) = podman(&lab) else { return };
     moves_unchanged(&lab, &format!("mosrun -J box {run} -v /srv/w:/srv/w -w /srv/w image"));
 }
 

@@ -1,6 +1,7 @@
 //! What a process knows of itself and of its machine: rights, limits, settings, `/proc`.
 
 mod belongings;
+mod container_images;
 mod containers;
 mod cpu_time;
 mod guest_view;

@@ -7,9 +7,30 @@ use std::fs;
 use std::process::Stdio;
 use systest::lab::{Ran, moslab, unique_name, wait_for, wait_until};
 
-const MEASURES: [&str; 23] = [
-    "freeze", "total", "heaps", "revisit", "slowdown", "cpu", "memory", "start", "families", "large", "cc",
-    "python", "walks", "files", "rehome", "shared", "link", "balancer", "faults", "shares", "make", "spread",
+const MEASURES: [&str; 24] = [
+    "freeze",
+    "total",
+    "heaps",
+    "revisit",
+    "container",
+    "slowdown",
+    "cpu",
+    "memory",
+    "start",
+    "families",
+    "large",
+    "cc",
+    "python",
+    "walks",
+    "files",
+    "rehome",
+    "shared",
+    "link",
+    "balancer",
+    "faults",
+    "shares",
+    "make",
+    "spread",
     "queue",
 ];
 

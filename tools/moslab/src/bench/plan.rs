@@ -23,6 +23,8 @@ pub enum Topic {
     Revisit,
     /// The freeze of a change of home, against that of a move
     Rehome,
+    /// The freeze of a container's move, against its dump and restore
+    Container,
     /// How much slower a job is while its memory is copied
     Slowdown,
     /// CPU time of both ends

@@ -4,6 +4,7 @@
 //! ordinary user there are two of these, and the second has made namespaces. The next restore brings its own.
 
 use crate::preflight::is_restorer;
+use checkpoint::container::find::is_in_restored_container;
 use checkpoint::inspect::tree;
 use linux::namespaces::Namespaces;
 use linux::proc::status::Status;
@@ -20,12 +21,16 @@ impl Subject {
     /// The subject of the job that begins with this process. `None`: it is still being restored.
     pub fn of(first: i32) -> Option<Subject> {
         let restorer = machine::process::parent(first).filter(|&parent| is_restorer(parent));
-        let usual = restorer.map_or_else(|| Namespaces::ours().clone(), Namespaces::of);
+        // A checkpoint holds no container, so the namespaces of a restored one are not usual.
+        let given_by = |restorer| match is_in_restored_container(restorer) {
+            true => Namespaces::ours().clone(),
+            false => Namespaces::of(restorer),
+        };
+        let usual = restorer.map_or_else(|| Namespaces::ours().clone(), given_by);
         let mut subject = Subject { pid: first, usual };
         while is_restorer(subject.pid) {
             // Later children are orphans.
-            subject =
-                Subject { pid: *tree::children(subject.pid).first()?, usual: Namespaces::of(subject.pid) };
+            subject = Subject { pid: *tree::children(subject.pid).first()?, usual: given_by(subject.pid) };
         }
         // The restorer lets the processes go one after the other. One that it has not filled yet still has its command line.
         let is_held = |pid| {

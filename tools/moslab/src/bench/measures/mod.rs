@@ -1,6 +1,7 @@
 //! The measures.
 
 mod balancer;
+mod container;
 mod costs;
 mod families;
 mod faults;
@@ -45,6 +46,7 @@ impl Session<'_> {
             Topic::Total => total::measure(self),
             Topic::Heaps => total::heaps(self),
             Topic::Rehome => rehome::measure(self),
+            Topic::Container => container::measure(self),
             Topic::Revisit => revisit::measure(self),
             Topic::Slowdown => slowdown::measure(self),
             Topic::Cpu => costs::cpu(self),
