@@ -163,7 +163,6 @@ fn start_limited(lab: &Lab, mebibytes: u64) -> Option<(Running, LimitedGroup)> {
 fn limits_of_a_control_group_hold_wherever_the_job_is() {
     let lab = still_lab!(3);
     let Some((running, _group)) = start_limited(&lab, 100) else { return };
-    lab.sh("node2", "mosctl policy set guests_yield=true").ok();
     // The ballast counts from the first move on.
     assert_eq!(tour(&lab, running, 4), "7 0 -9 True\n".repeat(4));
 }
@@ -187,6 +186,12 @@ fn a_job_whose_limits_would_not_hold_away_is_at_home() {
     let Some((running, group)) = start_limited(&lab, 100) else { return };
     let refusal = || lab.sh("node1", "migrate job:box node2 2>&1").stdout;
     lab.migrate("box", "node2");
+    // A guest that yields keeps its group.
+    let yields = "group=$(sed -n 's/^[0-9]*:\\(cpu[,a-z]*\\)\\?:\\(.*-limited\\).*/\\2/p' /proc/$(pgrep -of ^/usr/bin/python3)/cgroup)
+        grep -sx 1 /sys/fs/cgroup/cpu$group/cpu.idle /sys/fs/cgroup$group/cpu.idle | grep limited";
+    lab.sh("node2", "mosctl policy set guests_yield=true").ok();
+    lab.until("node2", yields);
+    lab.sh("node2", "mosctl policy set guests_yield=false").ok();
     let other = lab.start_job("other", "exec mosrun -J other sleep 1000");
     enter(&group, &other);
     lab.await_place("box", "node1");
