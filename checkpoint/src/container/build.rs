@@ -3,6 +3,7 @@
 //! The new file systems are mounted side by side in a *stage*, from which the container's tree is put together.
 
 use super::files::{SPARE_NAME, Unpacked};
+use super::mounts::identity;
 use super::{about, refuse, settings};
 use crate::image::container::{ContainerImage, Source, Spare};
 use crate::image::stream::StreamReader;
@@ -12,7 +13,6 @@ use nix::errno::Errno;
 use nix::fcntl::{AT_FDCWD, OFlag, OpenHow, ResolveFlag, openat2};
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use nix::sched::{CloneFlags, setns, unshare};
-use nix::sys::stat::fstat;
 use nix::unistd::{chdir, fchdir, pivot_root};
 use std::ffi::OsString;
 use std::fs::{self, File};
@@ -53,8 +53,9 @@ enum Found {
 
 /// `any_files`: a path counts even if it leads to another file than it did.
 fn find(source: &Source, with_below: bool, any_files: bool) -> io::Result<Found> {
-    let same =
-        |path: &OsString, inode| open(path).ok().filter(|it| fstat(it).is_ok_and(|it| it.st_ino == inode));
+    let same = |path: &OsString, inode| {
+        open(path).ok().filter(|it| fs::metadata(path_to(it)).is_ok_and(|it| identity(&it) == inode))
+    };
     let place = match source {
         Source::Outside { path, inode, spare } => match (same(path, *inode), spare) {
             (Some(place), _) => place,

@@ -281,8 +281,13 @@ impl Survey<'_> {
             "overlay" if is_whole => layers(mount),
             _ => None,
         };
-        Ok(Source::Outside { path: path.into(), inode: found.ino(), spare: spare.map(Box::new) })
+        Ok(Source::Outside { path: path.into(), inode: identity(found), spare: spare.map(Box::new) })
     }
+}
+
+/// The number by which a restore knows a source again. The inode of a device may have another one after a restart.
+pub(super) fn identity(found: &Metadata) -> u64 {
+    if found.rdev() == 0 { found.ino() } else { !found.rdev() }
 }
 
 /// The layers of an overlay, if its options lead to them.

@@ -136,9 +136,11 @@ impl LimitedGroup {
     /// Makes a group in `top` that is named after this process. The limits of `usual`, or else of this process' own groups, hold there too.
     pub fn make(limits: Limits, usual: Option<&Path>, top: &str) -> io::Result<LimitedGroup> {
         let mut group = LimitedGroup::default();
+        // A group may outlive its maker, whose PID comes again.
+        let name = format!("{}.{}", std::process::id(), crate::time_namespace::clocks_ns().1);
         for (file, value) in limits.files(|controller| group_root(controller).is_some()) {
             let controller = file.split('.').next().unwrap_or_default();
-            let folder = parent(controller, usual)?.join(top).join(std::process::id().to_string());
+            let folder = parent(controller, usual)?.join(top).join(&name);
             let failed = |error: io::Error| io::Error::other(format!("{}/{file}: {error}", folder.display()));
             if !group.0.contains(&folder) {
                 // Another process removes `top` with its last group.
@@ -174,7 +176,9 @@ impl Drop for LimitedGroup {
             let _ = fs::remove_dir(folder);
             let Some(top) = folder.parent() else { continue };
             // The groups of makers that were killed go too.
-            let is_left = |group: &fs::DirEntry| !Path::new("/proc").join(group.file_name()).exists();
+            let is_left = |group: &fs::DirEntry| {
+                !Path::new("/proc").join(group.file_name()).with_extension("").exists()
+            };
             fs::read_dir(top)
                 .into_iter()
                 .flatten()

@@ -81,6 +81,7 @@ FACTS: dict[str, Callable[[], object]] = {
 }
 # A guest goes home for these.
 AT_HOME: dict[str, Callable[[], object]] = {
+    "a setting of the machine": lambda: os.close(os.open("/proc/sys/vm/swappiness", os.O_WRONLY)),
     "maps": lambda: read("/proc/self/uid_map") + read("/proc/self/gid_map"),
     "root of the first process": lambda: sorted(os.listdir("/proc/1/root")),
     "interfaces": socket.if_nameindex,

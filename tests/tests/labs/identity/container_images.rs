@@ -28,8 +28,7 @@ fn goes_on_unchanged(lab: &Lab, who: &str, how: &str, first: &str) {
             ),
         )
         .ok();
-        running =
-            lab.start("node1", &format!("cd /srv/out; {who} mosrun -J box migckpt restore {number} >>said"));
+        running = lab.start("node1", &format!("cd /srv/out; {who} mosrun -J box -R {number} >>said"));
         round(lab, &mut running, number);
         assert!(running.runs(), "{how}: {:?} {}", running.end(), lab.read("out/said"));
     }
@@ -60,6 +59,35 @@ fn a_container_of_bubblewrap_is_saved_and_restored() {
     assert!(lab.read("w/ready").contains("'user namespace': 1"));
     goes_on_unchanged(&lab, USER, &format!("{BUBBLEWRAP} --uid 0 --gid 0 --cap-add ALL --as-pid-1"), PROGRAM);
     goes_on_unchanged(&lab, "", BUBBLEWRAP, runtime);
+}
+
+#[test]
+fn a_container_is_saved_while_it_runs_on_and_is_restored_detached() {
+    let lab = still_lab!(2);
+    if !has("/usr/bin/bwrap") {
+        return;
+    }
+    lab.sh("node1", "mkdir -m 777 /srv/out").ok();
+    for options in ["", "--as-pid-1"] {
+        let how =
+            format!("{USER} sh -c 'exec \"$@\" >/srv/out/said 2>&1' sh mosrun -J box {BUBBLEWRAP} {options}");
+        let running = start(&lab, &how, SAVED);
+        lab.sh("node1", &format!("{USER} migckpt dump {PROGRAM} --tree --leave-running --to /srv/out/image"))
+            .ok();
+        lab.put("w/stop", "");
+        assert_eq!(running.end().status, 3);
+        lab.await_end("box");
+        lab.sh(
+            "node1",
+            &format!("rm /srv/w/stop; {USER} migckpt restore --detach --truncate-outputs /srv/out/image"),
+        )
+        .ok();
+        lab.put("w/ask.1", "");
+        lab.await_file("w/done.1");
+        lab.put("w/stop", "");
+        lab.until("node1", "! pgrep -f '^/usr/bin/python3|^migckpt'");
+        assert_eq!(lab.read("out/said"), "before1\n");
+    }
 }
 
 #[test]

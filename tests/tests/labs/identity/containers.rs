@@ -173,7 +173,7 @@ fn a_job_at_its_limit_of_tasks_moves() {
     // Without room for a further task, the children get copies of their parent's pages.
     let Some((running, _group)) = start_limited(&lab, 1000) else { return };
     lab.migrate("box", "node2");
-    ["w/hold", "w/ask.1"].iter().for_each(|name| _ = lab.put(name, ""));
+    ["w/hold", "w/ask.1"].iter().for_each(|name| lab.put(name, ""));
     lab.await_file("w/full");
     ["node1", "node3", "node2", "node1"].iter().for_each(|node| _ = lab.migrate("box", node));
     lab.put("w/stop", "");
@@ -200,7 +200,7 @@ fn a_job_whose_limits_would_not_hold_away_is_at_home() {
     other.end();
 
     lab.migrate("box", "node2");
-    ["w/fill", "w/ask.1"].iter().for_each(|name| _ = lab.put(name, ""));
+    ["w/fill", "w/ask.1"].iter().for_each(|name| lab.put(name, ""));
     lab.await_file("w/done.1");
     lab.await_place("box", "node1");
     // The kernel adds up its figures every two seconds.
@@ -208,6 +208,26 @@ fn a_job_whose_limits_would_not_hold_away_is_at_home() {
     assert!(refusal().contains("files in a tmpfs"), "{}", refusal());
     lab.put("w/stop", "");
     running.end().ok();
+}
+
+#[test]
+fn the_balancer_moves_one_of_two_busy_containers() {
+    require_labs!();
+    if !has("/usr/bin/bwrap") {
+        return;
+    }
+    let lab = Lab::up_with(2, &["--cpus-per-node", "0.25"]);
+    let Some(podman) = podman(&lab) else { return };
+    lab.sh("node1", "mkdir /srv/w").ok();
+    for (name, runtime) in [("one", BUBBLEWRAP.to_string()), ("two", format!("{podman} image"))] {
+        let jobs = [0, 1].map(|at| {
+            lab.start("node1", &format!("exec mosrun -J {name}{at} {runtime} sh -c 'while :; do :; done'"))
+        });
+        wait_until("a move", || lab.processes("node1").iter().any(|process| process["node"] == "node2"));
+        lab.sh("node1", "pkill -KILL -f '^(/usr/bin/)?sh -c while'").ok();
+        jobs.into_iter().for_each(|job| assert_eq!(job.end().status, 137));
+        (0..2).for_each(|at| lab.await_end(&format!("{name}{at}")));
+    }
 }
 
 #[test]
