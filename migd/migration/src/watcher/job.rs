@@ -32,7 +32,7 @@ const MOST_WRITTEN: usize = 4096;
 
 pub enum Message {
     Events(Arc<Batch>),
-    Question(Question, UnixStream),
+    Question(Box<Question>, UnixStream),
 }
 
 /// Keeps the journal of the job that begins with a process. `is_taken_over`: that is a `migckpt` which brings the job from another home.
@@ -114,7 +114,7 @@ impl Job {
                     }
                 }
                 Message::Question(question, stream) => {
-                    if let Err(error) = self.answer(question, &stream) {
+                    if let Err(error) = self.answer(*question, &stream) {
                         tracing::warn!(pid = self.processes.first, %error, "its changes of files are not kept");
                     }
                 }

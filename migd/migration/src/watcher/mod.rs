@@ -290,7 +290,7 @@ impl Hub {
             let is_new = matches!(question, Question::GoOn(..));
             self.jobs.insert(key, job::start(pid, destination.clone(), is_new, Arc::clone(&self.mounts))?);
         }
-        self.jobs.get(&key).map(|job| job.tell(Message::Question(question, stream)));
+        self.jobs.get(&key).map(|job| job.tell(Message::Question(Box::new(question), stream)));
         Ok(())
     }
 }

@@ -164,15 +164,14 @@ fn a_bucket_has_the_newest_checkpoints_and_another_node_goes_on_from_it() {
 fn a_bucket_has_the_scratch_of_its_checkpoints() {
     require_labs!();
     let Some(site) = Site::with_bucket() else { return };
-    let job = "echo kept >$TMPDIR/one; until [ -e end ]; do sleep 0.05; done; cat $TMPDIR/one";
+    let job = "echo kept >$TMPDIR/one; until [ -e /tmp/end ]; do sleep 0.05; done; cat $TMPDIR/one";
     site.sh("node1", &format!("mosrun --detach -J own -o log -A 500ms -N 1 -C s3://jobs/a sh -c '{job}'"))
         .ok();
     wait_for("old ones to go", || {
         (site.listed("s3://jobs/a").first()?["number"].as_u64()? > 2).then_some(())
     });
     site.sh("node1", "mosctl kill job:own; while pgrep -f 'shelf escor[t]'; do sleep 0.05; done").ok();
-    let script =
-        "mosctl checkpoints verify s3://jobs/a >/dev/null && touch end && mosrun -R s3://jobs/a && cat log";
+    let script = "mosctl checkpoints verify s3://jobs/a >/dev/null && touch /tmp/end && mosrun -R s3://jobs/a && cat log";
     assert_eq!(site.sh("node2", script).ok(), "kept\n");
     site.sh("node2", "mosctl checkpoints rm s3://jobs/a").ok();
     let left = "import urllib.request as r; print(r.urlopen('http://127.0.0.1:9000/jobs').read())";
