@@ -84,6 +84,17 @@ def files() -> None:
     print([check() for check in checks])
 
 
+def held() -> None:
+    """An open file and its folder keep their numbers, and a new file lies on their device."""
+    with open("held", "w") as file:
+        first = [identity(file.fileno()), identity(".")]
+        for number in range(5):
+            step()
+            open(str(number), "w").close()
+            print(first == [identity("held"), identity(".")], identity(file.fileno()) == first[0])
+            print(identity(str(number))[0] == first[0][0])
+
+
 def names() -> None:
     """Looks for names on one node, changes them on the next, and looks again on the first."""
     def look() -> None:
@@ -224,4 +235,4 @@ def ends() -> None:
         shutil.rmtree("folder")
 
 
-{scene.__name__: scene for scene in (files, names, unmapped, programs, fifo, server, mutex, ends)}[sys.argv[1]]()
+{scene.__name__: scene for scene in (files, held, names, unmapped, programs, fifo, server, mutex, ends)}[sys.argv[1]]()
