@@ -8,9 +8,7 @@ use anyhow::{Context, Result, bail};
 use nix::mount::{MntFlags, umount2};
 use nix::sys::signal::{Signal, kill as send};
 use nix::unistd::Pid;
-use std::ffi::OsString;
 use std::fs;
-use std::os::unix::ffi::OsStringExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -79,32 +77,8 @@ fn detach_mounts(dir: &Path) -> Result<()> {
 
 /// Mount points in or under a folder, the deepest first.
 fn mounts_under(dir: &Path) -> Result<Vec<PathBuf>> {
-    let mounts = fs::read("/proc/self/mountinfo").context("the mounts cannot be read")?;
-    let points = mounts.split(|byte| *byte == b'\n').filter_map(|line| line.split(|b| *b == b' ').nth(4));
-    let mut found: Vec<PathBuf> =
-        points.map(|point| PathBuf::from(unescape(point))).filter(|point| point.starts_with(dir)).collect();
-    found.reverse();
-    Ok(found)
-}
-
-/// Replaces the `\ooo` that mountinfo writes for blanks and the like (proc_pid_mountinfo(5)).
-fn unescape(text: &[u8]) -> OsString {
-    let mut plain = Vec::with_capacity(text.len());
-    let mut rest = text;
-    while let Some((first, after)) = rest.split_first() {
-        let octal = after.get(..3).and_then(|digits| std::str::from_utf8(digits).ok());
-        match octal.and_then(|digits| u8::from_str_radix(digits, 8).ok()) {
-            Some(byte) if *first == b'\\' => {
-                plain.push(byte);
-                rest = &after[3..];
-            }
-            _ => {
-                plain.push(*first);
-                rest = after;
-            }
-        }
-    }
-    OsString::from_vec(plain)
+    let mounts = linux::proc::mountinfo::own().context("the mounts cannot be read")?;
+    Ok(mounts.into_iter().rev().map(|mount| mount.point).filter(|point| point.starts_with(dir)).collect())
 }
 
 /// Whether a lab has left anything.
@@ -120,17 +94,4 @@ pub fn sweep_locked(place: &Place) -> Result<()> {
     sweep(place)?;
     place::remove_empty_parents();
     Ok(())
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn mount_points_are_read_as_the_kernel_writes_them() {
-        assert_eq!(unescape(b"/a\\040b\\134c"), OsString::from("/a b\\c"));
-        assert_eq!(unescape(b"/a\\04"), OsString::from("/a\\04"));
-        let proc = mounts_under(Path::new("/proc")).expect("mountinfo is readable");
-        assert!(proc.contains(&PathBuf::from("/proc")));
-    }
 }

@@ -35,7 +35,11 @@ impl Mount {
 
     fn parse(line: &[u8]) -> Option<Mount> {
         let fields: Vec<&[u8]> = line.split(|byte| *byte == b' ').collect();
-        let [id, parent, device, root, point, own, .., b"-", kind, source, common] = fields[..] else {
+        let (of_mount, of_file_system) = fields.split_at((6..fields.len()).find(|&at| fields[at] == b"-")?);
+        // Some file systems leave blanks in their options.
+        let (&[id, parent, device, root, point, own, ..], &[_, kind, source, common, ..]) =
+            (of_mount, of_file_system)
+        else {
             return None;
         };
         let text = |field| str::from_utf8(field).ok();
@@ -57,6 +61,11 @@ impl Mount {
 /// The mounts of this process.
 pub fn own() -> io::Result<Vec<Mount>> {
     Ok(parse(&std::fs::read("/proc/self/mountinfo")?))
+}
+
+/// The mounts of a process.
+pub fn of(pid: i32) -> io::Result<Vec<Mount>> {
+    Ok(parse(&super::read(pid, "mountinfo")?))
 }
 
 pub fn parse(table: &[u8]) -> Vec<Mount> {
@@ -102,6 +111,14 @@ mod tests {
         let found = ["/a/b", "/c", "/c/d/e", "/cd"]
             .map(|path| visible_at(&all, Path::new(path)).map(|mount| mount.id));
         assert_eq!(found, [4, 6, 7, 2].map(Some));
+    }
+
+    #[test]
+    fn a_blank_in_the_options_loses_no_mount() {
+        assert_eq!(
+            parse(b"36 35 0:52 / /a\\04 rw - 9p C: rw,aname=C:\\My Files,cache=5")[0].point,
+            Path::new("/a\\04")
+        );
     }
 
     #[test]

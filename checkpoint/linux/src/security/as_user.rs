@@ -5,6 +5,7 @@
 //! (`fuse_allow_current_process`, fs/fuse/dir.c). The effective id, by which a server mostly acts for others, is not
 //! enough there.
 
+use crate::proc::mountinfo::{self, Mount};
 use nix::errno::Errno;
 use std::fs::{File, OpenOptions};
 use std::io;
@@ -59,11 +60,8 @@ impl UserIds {
         // The kernel reports the device to everybody if no other field is asked for (`fuse_update_get_attr`).
         let flags = libc::AT_EMPTY_PATH | libc::AT_STATX_DONT_SYNC;
         let found = statx(file, c"", flags, 0).ok()?;
-        let device = format!("{}:{}", found.stx_dev_major, found.stx_dev_minor);
-        let mounts = std::fs::read("/proc/self/mountinfo").ok()?;
-        let mounts = String::from_utf8_lossy(&mounts);
-        let mount = mounts.lines().find(|line| line.split(' ').nth(2) == Some(device.as_str()))?;
-        only_user(mount)
+        let device = libc::makedev(found.stx_dev_major, found.stx_dev_minor);
+        only_user(mountinfo::own().ok()?.iter().find(|mount| mount.device == device)?)
     }
 }
 
@@ -96,12 +94,11 @@ fn open_or_as(
     }
 }
 
-/// The only user of a FUSE mount, by the mount's options in a line of `mountinfo` (proc(5)).
-fn only_user(mount: &str) -> Option<UserIds> {
-    let options: Vec<&str> = mount.split_once(" - ")?.1.split(' ').nth(2)?.split(',').collect();
-    let number = |name: &str| options.iter().find_map(|option| option.strip_prefix(name))?.parse().ok();
-    let person = UserIds { uid: number("user_id=")?, gid: number("group_id=")? };
-    (!options.contains(&"allow_other")).then_some(person)
+/// The only user of a FUSE mount, by the mount's options.
+fn only_user(mount: &Mount) -> Option<UserIds> {
+    let number = |name| mount.value(name)?.parse().ok();
+    let person = UserIds { uid: number("user_id")?, gid: number("group_id")? };
+    (!mount.has("allow_other")).then_some(person)
 }
 
 #[cfg(test)]
@@ -110,6 +107,7 @@ mod tests {
 
     #[test]
     fn a_mount_says_whom_it_lets_in() {
+        let only_user = |line: &str| only_user(&mountinfo::parse(line.as_bytes())[0]);
         let line = |options: &str| format!("36 35 0:52 / /home/a rw,nosuid - fuse.sshfs a@b: rw,{options}");
         assert_eq!(only_user(&line("user_id=1000,group_id=100")), Some(UserIds { uid: 1000, gid: 100 }));
         assert_eq!(only_user(&line("user_id=1000,group_id=100,allow_other")), None);

@@ -174,16 +174,9 @@ pub fn blockers(tables: &[(i32, &FilesImage)], family: &Family) -> Vec<(i32, Blo
 /// The process' list of mounts tells the device. A look at the file itself would ask whoever serves the process' root,
 /// who may not answer.
 fn instance(pid: i32) -> Option<u64> {
-    let mounts = proc::read(pid, "mountinfo").ok()?;
-    let mounts = String::from_utf8_lossy(&mounts);
-    // proc_pid_mountinfo(5): id, parent, major:minor, root, mount point. The last mount lies on top.
-    let of_line = |line: &str| {
-        let mut words = line.split_ascii_whitespace();
-        let device = words.nth(2).filter(|_| words.nth(1) == Some("/dev/pts"))?;
-        let (major, minor) = device.split_once(':')?;
-        Some(libc::makedev(major.parse().ok()?, minor.parse().ok()?))
-    };
-    mounts.lines().rev().find_map(of_line)
+    // The last mount lies on top.
+    let mounts = proc::mountinfo::of(pid).ok()?;
+    mounts.iter().rfind(|mount| mount.point == *"/dev/pts").map(|mount| mount.device)
 }
 
 /// The pseudo-terminals of this instance that a process outside has: its controlling one, and those that it has open.

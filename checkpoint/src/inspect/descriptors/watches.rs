@@ -160,38 +160,8 @@ impl Mounts {
 }
 
 fn mounts_of(device: u64) -> Vec<File> {
-    let wanted = format!("{}:{}", libc::major(device), libc::minor(device));
-    let mounts = linux::proc::text("self", "mountinfo").unwrap_or_default();
-    let open = |line: &str| {
-        // proc_pid_mountinfo(5): id, parent, major:minor, root, mount point.
-        let words: Vec<&str> = line.split_ascii_whitespace().collect();
-        if *words.get(2)? != wanted {
-            return None;
-        }
-        File::open(unescaped(words.get(4)?)).ok()
-    };
-    mounts.lines().filter_map(open).collect()
-}
-
-/// Decodes a path of `mountinfo`, where a blank is `\040`.
-pub fn unescaped(text: &str) -> std::path::PathBuf {
-    let bytes = text.as_bytes();
-    let mut out = Vec::with_capacity(bytes.len());
-    let mut at = 0;
-    while at < bytes.len() {
-        let code = bytes.get(at + 1..at + 4).filter(|_| bytes[at] == b'\\');
-        match code.and_then(|code| u8::from_str_radix(std::str::from_utf8(code).ok()?, 8).ok()) {
-            Some(byte) => {
-                out.push(byte);
-                at += 4;
-            }
-            None => {
-                out.push(bytes[at]);
-                at += 1;
-            }
-        }
-    }
-    std::ffi::OsString::from_vec(out).into()
+    let mounts = linux::proc::mountinfo::own().unwrap_or_default().into_iter();
+    mounts.filter(|mount| mount.device == device).filter_map(|mount| File::open(mount.point).ok()).collect()
 }
 
 /// Paths that a process uses: its open files, its directories, and the directories above all of these.
@@ -241,23 +211,4 @@ fn ready(pidfd: std::os::fd::BorrowedFd<'_>, fd: i32, events: u16) -> bool {
     let Ok(copy) = pidfd_getfd(pidfd, fd) else { return false };
     let mut asked = [PollFd::new(copy.as_fd(), PollFlags::from_bits_truncate(events as i16))];
     poll(&mut asked, PollTimeout::ZERO).is_ok_and(|count| count > 0)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use proptest::prelude::*;
-
-    proptest! {
-        #[test]
-        fn unescaping_never_panics(text in "[\\\\0-9a-zé]{0,20}") {
-            unescaped(&text);
-        }
-    }
-
-    #[test]
-    fn names_with_blanks() {
-        assert_eq!(unescaped("/a\\040b\\134"), std::path::PathBuf::from("/a b\\"));
-        assert_eq!(unescaped("/a\\04"), std::path::PathBuf::from("/a\\04"));
-    }
 }

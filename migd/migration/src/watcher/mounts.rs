@@ -1,7 +1,7 @@
 //! Has all file systems that can be written make events, and finds the paths of their folders.
 
 use super::events::{Inode, MASK};
-use checkpoint::inspect::watches::unescaped;
+use linux::proc::mountinfo;
 use nix::fcntl::AT_FDCWD;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use nix::sys::fanotify::{EventFFlags, Fanotify, InitFlags, MarkFlags, MaskFlags};
@@ -39,18 +39,11 @@ pub struct Mounts {
     all: Mutex<Vec<Mount>>,
 }
 
-/// Parses a line of proc_pid_mountinfo(5).
-fn parse(line: &str) -> Option<Mount> {
-    let (place, kind) = line.split_once(" - ")?;
-    let (fields, kind): (Vec<&str>, _) = (place.split(' ').collect(), kind.split(' ').next()?);
-    let [_, _, _, root, point, options, ..] = fields[..] else { return None };
-    let is_plain = options.starts_with("rw") && MADE_UP.split(' ').all(|other| other != kind);
-    is_plain.then(|| Mount {
-        point: unescaped(point),
-        depth: root.len(),
-        is_fuse: kind.starts_with("fuse"),
-        fsid: None,
-    })
+/// `None`: no job writes files there.
+fn writable(mount: mountinfo::Mount) -> Option<Mount> {
+    let is_plain = mount.options[0] == "rw" && MADE_UP.split(' ').all(|other| other != mount.kind);
+    let (depth, is_fuse) = (mount.root.as_os_str().len(), mount.kind.starts_with("fuse"));
+    is_plain.then_some(Mount { point: mount.point, depth, is_fuse, fsid: None })
 }
 
 impl Mounts {
@@ -80,8 +73,8 @@ impl Mounts {
     }
 
     fn mark_all(&self) {
-        let table = fs::read("/proc/self/mountinfo").unwrap_or_default();
-        let mut mounts: Vec<Mount> = String::from_utf8_lossy(&table).lines().filter_map(parse).collect();
+        let mut mounts: Vec<Mount> =
+            mountinfo::own().unwrap_or_default().into_iter().filter_map(writable).collect();
         mounts.sort_by_key(|mount| std::cmp::Reverse(mount.depth));
         let mut all = self.all.lock();
         for mount in &mut mounts {

@@ -125,8 +125,8 @@ impl Process<'_> {
         if proc::link(tid, "root").is_ok_and(|root| root != b"/") {
             return Err("the job has a root of its own".into());
         }
-        match Namespaces::of(tid).has_own("mnt").then(|| proc::read(tid, "mountinfo")) {
-            Some(Ok(table)) => folder.check_among(&mountinfo::parse(&table)),
+        match Namespaces::of(tid).has_own("mnt").then(|| mountinfo::of(tid)) {
+            Some(Ok(table)) => folder.check_among(&table),
             // The process has the node's mounts, or has ended.
             _ => Ok(()),
         }
