@@ -232,7 +232,9 @@ impl<'a> Unpacked<'a> {
             return refuse("a file of the image lies outside of its file system");
         }
         let named = || files.iter().filter(|file| !file.path.is_empty());
-        let by_id = BTreeMap::from_iter(named().map(|file| (file.id, file)));
+        // Of the names of a file, this has the last one.
+        let mut by_id = BTreeMap::new();
+        named().for_each(|file| _ = by_id.insert(file.id, file));
         let first_name = |id: &(u64, u64)| top.join(format!(".migckpt-{}-{}", id.0, id.1));
         let mut last = fs::metadata(top)?.ino();
         for (id, file) in &by_id {
@@ -256,16 +258,12 @@ impl<'a> Unpacked<'a> {
         for file in folders.iter().chain(&others) {
             let path = top.join(&file.path);
             path.parent().map_or(Ok(()), fs::create_dir_all)?;
-            let placed = match file.mode & libc::S_IFMT {
-                libc::S_IFDIR => fs::rename(first_name(&file.id), &path),
-                _ => fs::hard_link(first_name(&file.id), &path),
+            let placed = match by_id[&file.id].path == file.path {
+                true => fs::rename(first_name(&file.id), &path),
+                false => fs::hard_link(first_name(&file.id), &path),
             };
             placed.map_err(about(file.path.display()))?;
         }
-        by_id
-            .iter()
-            .filter(|(_, file)| file.mode & libc::S_IFMT != libc::S_IFDIR)
-            .try_for_each(|(id, _)| fs::remove_file(first_name(id)))?;
         self.0.extend(files.iter().map(|file| (top.join(&file.path), file)));
         Ok(())
     }

@@ -99,3 +99,29 @@ pub struct FileImage {
     #[serde(skip)]
     pub origin: Option<PathBuf>,
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::image::stream::StreamReader;
+
+    /// The sample is of `bwrap --unshare-all --hostname box --ro-bind /usr /usr --tmpfs /tmp …`, with `kept` in `/tmp/kept`.
+    #[test]
+    fn the_first_image_of_a_container_opens() {
+        let sample =
+            zstd::decode_all(&include_bytes!("../../tests/checkpoints/container.img.zst")[..]).expect("zstd");
+        let mut images =
+            StreamReader::new(&sample[..]).and_then(|mut stream| stream.states()).expect("it opens");
+        let container = images[0].supplement.container.take().expect("a container");
+        assert_eq!((&container.names[0][..], container.is_loopback_up), (&b"box"[..], true));
+        let source = |point: &str| {
+            let mount = container.mounts.iter().find(|mount| mount.point == point).expect("a mount");
+            (
+                mount.attributes & libc::MOUNT_ATTR_RDONLY,
+                &container.sources[mount.source.expect("a source") as usize],
+            )
+        };
+        std::assert_matches!(source("/usr"), (1, Source::Outside { path, .. }) if path == "/usr");
+        std::assert_matches!(source("/tmp"), (0, Source::Copy { files, .. }) if files[1].path == "kept" && files[1].contents.1 == 5);
+    }
+}

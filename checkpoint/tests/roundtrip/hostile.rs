@@ -166,7 +166,10 @@ fn of_sockets() -> Vec<(&'static str, Lie)> {
                 s.peer_ids = Some(Ids { pid: -5, uid: 0, gid: 0 });
             }),
         ),
-        ("made by one that lives", of_socket(is_pair, |s| s.peer_ids = Some(Ids { pid: 1, uid: 0, gid: 0 }))),
+        (
+            "made by one that lives",
+            of_socket(is_pair, |s| s.peer_ids = Some(Ids { pid: std::process::id() as i32, uid: 0, gid: 0 })),
+        ),
         (
             "a file in flight that is not there",
             of_socket(has_files, |s| {

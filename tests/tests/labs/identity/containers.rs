@@ -137,6 +137,24 @@ fn a_container_of_podman_moves() {
     moves_unchanged(&lab, &format!("mosrun -J box {run} -v /srv/w:/srv/w -w /srv/w image"));
 }
 
+#[test]
+fn a_container_of_rootless_podman_moves() {
+    let lab = still_lab!(3);
+    let user = format!("{USER} env HOME=/srv/home XDG_RUNTIME_DIR=/srv/home");
+    let podman = "podman --runtime runc --cgroup-manager cgroupfs --events-backend none";
+    let run = format!("{podman} run --rm --ulimit host --network none -v /usr:/usr:ro");
+    let ranges = "install -d -m 700 -o 65534 /srv/home; echo nobody:200000:65536 >/srv/ids
+        mount --bind /srv/ids /etc/subuid; mount --bind /srv/ids /etc/subgid";
+    let tried = lab.sh(
+        "node1",
+        &format!("{ranges}; {IMAGE}; tar -c . | {user} {podman} import - image && {user} {run} image true"),
+    );
+    if tried.status != 0 {
+        return skip(&format!("an ordinary user cannot run podman here: {}", tried.stderr));
+    }
+    moves_unchanged(&lab, &format!("{user} mosrun -J box {run} -v /srv/w:/srv/w -w /srv/w image"));
+}
+
 fn enter(group: &LimitedGroup, running: &Running) {
     // The script's process is a child of the program that has entered the node.
     let children =
