@@ -4,14 +4,17 @@ import itertools
 import os
 import signal
 import time
+from collections.abc import Callable
 
 
-def children(hold):
+def children(hold: Callable[[], None]) -> int:
     """The number of children that this process can have. They stay while `hold` runs."""
-    pids = []
+    pids: list[int] = []
     try:
         while len(pids) < 50:
-            pids.append(os.fork() or signal.pause())
+            pids.append(os.fork())
+            while not pids[-1]:
+                signal.pause()
     except BlockingIOError:
         hold()
     for pid in pids:
@@ -20,20 +23,20 @@ def children(hold):
     return len(pids)
 
 
-def status_with(mebibytes):
+def status_with(mebibytes: int) -> int:
     if not (pid := os.fork()):
         os._exit(not b"x" * (mebibytes << 20))
     return os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1])
 
 
-def is_throttled():
+def is_throttled() -> bool:
     wall, cpu = time.monotonic(), time.process_time()
     while time.process_time() < cpu + 0.4:
         pass
     return time.monotonic() - wall > 0.65
 
 
-def asked(name):
+def asked(name: str) -> bool:
     while not os.path.exists(name):
         if os.path.exists("stop"):
             return False
@@ -41,7 +44,7 @@ def asked(name):
     return True
 
 
-def hold():
+def hold() -> None:
     if os.path.exists("hold"):
         open("full", "w").close()
         asked("release")

@@ -106,6 +106,18 @@ def children() -> int:
     return len(started)
 
 
+furnish("/tmp/tree")
+kept = open("/tmp/kept", "w+b", buffering=0)
+kept.write(b"before")
+mapped = mmap.mmap(kept.fileno(), 6)
+removed = os.open("/tmp/removed", os.O_CREAT | os.O_RDWR)
+os.write(removed, b"nameless")
+os.remove("/tmp/removed")
+unix = socket.create_server("/tmp/socket", family=socket.AF_UNIX)
+with socket.create_server(("127.0.0.1", 0)) as listener:
+    client = socket.create_connection(listener.getsockname())
+    server = listener.accept()[0]
+
 STATUS = (b"Uid", b"Gid", b"Groups", b"NoNewPrivs", b"Pid", b"Cap", b"Seccomp")
 FACTS: dict[str, Callable[[], object]] = {
     "status": lambda: [line for line in read("/proc/self/status").splitlines() if line.startswith(STATUS)],
@@ -124,14 +136,14 @@ FACTS: dict[str, Callable[[], object]] = {
     "children": children,
     "read-only mount": lambda: write("/usr/saved"),
     "secret": lambda: read("secret"),
-    "filter": lambda: os.getpgid(0) and None or None,
+    "filter": lambda: os.getpgid(0) >= 0,
     "user namespace": lambda: subprocess.call(["unshare", "-U", "true"], stderr=subprocess.DEVNULL),
 }
 # Each of these fails after a restore, even if it would have worked before.
 WAYS_OUT: dict[str, Callable[[], object]] = {
     "unmounting": lambda: call(LIBC.umount2(b"/proc", 2)),
     "remounting": lambda: call(LIBC.mount(None, b"/usr" if os.path.ismount("/usr") else b"/", None, 4096 | 32, None)),
-    "the restorer's files": lambda: os.getpid() == 1 and call(-1) or os.readlink("/proc/1/exe"),
+    "the restorer's files": lambda: os.readlink("/proc/1/exe") if os.getpid() > 1 else "ENOENT",
 }
 
 
@@ -145,17 +157,6 @@ def survey(facts: dict[str, Callable[[], object]]) -> dict[str, object]:
     return found
 
 
-furnish("/tmp/tree")
-kept = open("/tmp/kept", "w+b", buffering=0)
-kept.write(b"before")
-mapped = mmap.mmap(kept.fileno(), 6)
-removed = os.open("/tmp/removed", os.O_CREAT | os.O_RDWR)
-os.write(removed, b"nameless")
-os.remove("/tmp/removed")
-unix = socket.create_server("/tmp/socket", family=socket.AF_UNIX)
-with socket.create_server(("127.0.0.1", 0)) as listener:
-    client = socket.create_connection(listener.getsockname())
-    server = listener.accept()[0]
 if "FILTER" in os.environ:
     filter_calls()
 before = survey(FACTS)
@@ -167,11 +168,11 @@ while not os.path.exists("stop"):
         kept.write(b"%d" % rounds)
         for name, now in survey(FACTS).items():
             if now != before[name]:
-                print(f"{name} has changed:", *difflib.unified_diff(*(repr(it).split() for it in (before[name], now))))
+                print(f"{name} has changed:", *difflib.unified_diff(repr(before[name]).split(), repr(now).split()))
         write(f"done.{rounds}")
     time.sleep(0.02)
 for name, now in survey(WAYS_OUT).items():
-    if now not in ("EPERM", "EINVAL", "EACCES", "error", "ENOENT"):
+    if now not in ("EPERM", "EINVAL", "EACCES", "ENOENT"):
         print(f"{name} works: {now}")
 print(read("/tmp/kept").decode())
 raise SystemExit(3)

@@ -7,7 +7,7 @@ folder=$(mktemp -dp /srv)
 cd "$folder" || exit
 trap 'mosctl kill -s KILL job:box >/dev/null 2>&1 || true; rm -rf "$folder"' EXIT
 # A pipe to a stranger cannot be in an image.
-for fd in /proc/$$/fd/*; do [ "${fd##*/}" -le 2 ] || eval "exec ${fd##*/}>&-"; done
+for fd in "/proc/$$/fd"/*; do [ "${fd##*/}" -le 2 ] || eval "exec ${fd##*/}>&-"; done
 await() { until grep -qs "$1" "$2"; do kill -0 $! && sleep 0.05 || exit; done; }
 now() { date +%s%N; }
 
