@@ -4,7 +4,7 @@ use crate::image::{FileKind, ProcessImage};
 use crate::inspect::ties::is_installed;
 use crate::restore::RestoreError;
 use crate::tracee::Tracee;
-use crate::tracee::renumbering::{self, Led};
+use crate::tracee::renumbering::{self, KnownSites, Led};
 use linux::renumbering::Renumbered;
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
@@ -25,11 +25,15 @@ pub(super) fn keep(
     tracees: &mut [Tracee],
     Numbers { files, binding }: &Numbers,
 ) -> Result<Vec<Led>, RestoreError> {
+    let mut known = KnownSites::default();
     let of_one = |(image, tracee): (&ProcessImage, &mut Tracee)| {
         if image.shares.memory != 0 || files.iter().all(|file| file.here == file.was) {
             return Ok(Led::default());
         }
-        match (renumbering::give(tracee, image, files)?, in_use(&images[0], image, &files[..*binding])) {
+        match (
+            renumbering::give(tracee, image, files, &mut known)?,
+            in_use(&images[0], image, &files[..*binding]),
+        ) {
             (Some(led), _) => Ok(led),
             (None, None) => Ok(Led::default()),
             (None, Some(path)) => Err(RestoreError::Unfit(format!(

@@ -10,8 +10,9 @@ use linux::proc::maps;
 use linux::ptrace::Regs;
 use linux::renumbering::code::{self, HEADER, MAGIC};
 use linux::renumbering::{ROW, Renumbered, Table};
-use linux::stat_sites::{self, JUMP_LEN, Site};
+use linux::stat_sites::{self, JUMP_LEN, SITE_LEN, Site};
 use memchr::memmem;
+use std::collections::hash_map::{Entry, HashMap};
 
 /// Length and rights of the memory behind the code, which holds a small table.
 const BEHIND: (u64, i32) = (PAGE, libc::PROT_READ);
@@ -19,6 +20,9 @@ const BEHIND: (u64, i32) = (PAGE, libc::PROT_READ);
 const GLIBC_NOTE: &[u8] = b"\x04\0\0\0\x10\0\0\0\x01\0\0\0GNU\0";
 /// The end of the head of the ELF note that the linker of Go writes. That language makes its calls without a C library.
 const GO_NOTE: &[u8] = b"\x04\0\0\0Go\0\0";
+
+/// The place of a site, and its `mov`.
+type Found = (u64, [u8; 5]);
 
 /// The calls that were led to the code just now, and that a frozen thread may have begun already.
 #[derive(Debug, Default)]
@@ -43,11 +47,17 @@ impl Led {
     }
 }
 
+/// The sites that have been found in other processes, as offsets with their `mov`s: by device, inode number, offset and length of
+/// the code.
+#[derive(Default)]
+pub struct KnownSites(HashMap<(u64, u64, u64, u64), Vec<Found>>);
+
 /// Has a process see these files as it has seen them before. It needs a stub. `None`: it makes its calls in forms that cannot be led elsewhere.
 pub fn give(
     tracee: &mut Tracee,
     image: &ProcessImage,
     files: &[Renumbered],
+    known: &mut KnownSites,
 ) -> Result<Option<Led>, TraceeError> {
     let (vmas, mut page) = (&image.mm.vmas, code::new_page());
     if let Some(&at) = sites::pages(tracee, vmas, MAGIC, BEHIND).first() {
@@ -59,12 +69,11 @@ pub fn give(
     if table.is_empty() {
         return Ok(Some(Led::default()));
     }
-    let found = find_sites(tracee, image)?;
+    let found = find_sites(tracee, image, known)?;
     let Some(lowest) = found.iter().map(|(site, _)| *site).min() else { return Ok(None) };
     let present = maps::parse(&tracee.maps_as_told()?);
     let Some(at) = sites::add_page(tracee, &present, lowest, BEHIND)? else { return Ok(None) };
-    let entry =
-        |&(site, mov): &(u64, [u8; 5])| Some((site, stat_sites::add_entry(&mut page, at, site, mov)?));
+    let entry = |&(site, mov): &Found| Some((site, stat_sites::add_entry(&mut page, at, site, mov)?));
     let Some(jumps) = found.iter().map(entry).collect::<Option<Vec<_>>>() else { return Ok(None) };
     page[HEADER + 8..][..16].copy_from_slice(&[at + PAGE, PAGE].map(u64::to_le_bytes).concat());
     write(tracee, (at, &mut page), &table)?;
@@ -100,7 +109,11 @@ fn write(tracee: &mut Tracee, (at, page): (u64, &mut [u8]), table: &Table) -> Re
 
 /// All places at which a process calls stat(2), each with its `mov`: those of glibc and its loader, or of a program that has glibc
 /// linked in. A process that has other ones too gets none.
-fn find_sites(tracee: &Tracee, image: &ProcessImage) -> Result<Vec<(u64, [u8; 5])>, TraceeError> {
+fn find_sites(
+    tracee: &Tracee,
+    image: &ProcessImage,
+    known: &mut KnownSites,
+) -> Result<Vec<Found>, TraceeError> {
     let of_files = || {
         image.mm.vmas.iter().filter_map(|vma| match &vma.backing {
             Backing::File(file) if !vma.shared => Some((vma, file)),
@@ -124,13 +137,33 @@ fn find_sites(tracee: &Tracee, image: &ProcessImage) -> Result<Vec<(u64, [u8; 5]
         is_named(path, &["libc.so.6", "libc-2.", "ld-linux", "ld-2."])
             || !has_library && path == image.mm.program()
     };
-    let mut found = stat_cache::led(tracee, &image.mm.vmas)?;
-    for (vma, _) in of_files().filter(|(vma, file)| sites::is_code(vma) && has_sites(&file.path)) {
-        let mut text = vec![0; (vma.end - vma.start) as usize];
-        tracee.read_mem(vma.start, &mut text)?;
-        found.extend(memmem::find_iter(&text, b"\x0f\x05").filter_map(|call| {
-            let site = vma.start + call as u64 - JUMP_LEN;
-            match Site::read(site, *text.get(call.checked_sub(1 + JUMP_LEN as usize)?..)?.first_chunk()?)? {
+    let (mut found, led) = (Vec::new(), stat_cache::led(tracee, &image.mm.vmas)?);
+    for (vma, file) in of_files().filter(|(vma, file)| sites::is_code(vma) && has_sites(&file.path)) {
+        let offsets = match known.0.entry((file.dev, file.ino, file.offset, vma.end - vma.start)) {
+            Entry::Occupied(offsets) => offsets.into_mut(),
+            Entry::Vacant(place) => {
+                let led = led.iter().filter(|(site, _)| (vma.start..vma.end).contains(site));
+                let all = plain_sites(tracee, vma)?.into_iter().chain(led.copied());
+                place.insert(all.map(|(site, mov)| (site - vma.start, mov)).collect())
+            }
+        };
+        found.extend(offsets.iter().map(|&(offset, mov)| (vma.start + offset, mov)));
+    }
+    Ok(found)
+}
+
+/// The sites in a mapping that are as their program has them.
+fn plain_sites(tracee: &Tracee, vma: &Vma) -> Result<Vec<Found>, TraceeError> {
+    /// The process stands still meanwhile, and new memory for a whole library would take longer than the search.
+    const PART: usize = 32 << 10;
+    let (mut found, mut buffer, calls) = (Vec::new(), [0; PART + SITE_LEN], memmem::Finder::new(b"\x0f\x05"));
+    for at in (vma.start..vma.end).step_by(PART) {
+        let text = &mut buffer[..((vma.end - at) as usize).min(PART + SITE_LEN)];
+        tracee.read_mem(at, text)?;
+        found.extend(calls.find_iter(text).filter_map(|call| {
+            let before = call.checked_sub(1 + JUMP_LEN as usize)?;
+            let site = at + before as u64 + 1;
+            match Site::read(site, *text[before..].first_chunk()?)? {
                 Site::Plain(mov) => Some((site, mov)),
                 Site::Led(_) => None,
             }
