@@ -7,7 +7,7 @@
 
 use super::interrupt::Held;
 use super::{FAILED, Failure, NOT_MIGRATABLE, child};
-use crate::container::find::{is_in_restored_container, is_restorer};
+use crate::container::find::{INHERITED, awaited_by, is_in_restored_container, is_restorer};
 use crate::image::ProcessImage;
 use crate::inspect::tree;
 use linux::fork::{Side, exit_now, fork};
@@ -21,7 +21,8 @@ use std::fs::{self, File};
 use std::io::{Read, Write};
 use std::os::fd::AsFd;
 use std::os::unix::fs::MetadataExt;
-use std::process::ExitCode;
+use std::os::unix::process::CommandExt;
+use std::process::{Command, ExitCode};
 
 /// Messages of the first process: the restored process runs; its status.
 const RUNS: u8 = 1;
@@ -142,9 +143,23 @@ pub fn run(restore: impl FnOnce(Outside) -> Result<ExitCode, Failure>) -> Result
     }
 }
 
-/// A process and its first child, and so on.
+/// Runs this command again if it has children already, as after `2> >(tee log)`, and names these in its command line. Others could
+/// not tell them from the restored process.
+pub fn name_inherited() -> Result<(), Failure> {
+    let children = Vec::from_iter(tree::children(std::process::id() as i32).iter().map(i32::to_string));
+    if children.is_empty() {
+        return Ok(());
+    }
+    let mut words = Vec::from_iter(std::env::args_os());
+    words.insert(2, format!("{INHERITED}{}", children.join(",")).into());
+    let again = |program| Command::new(program).arg0(&words[0]).args(&words[1..]).exec();
+    let error = std::env::current_exe().map_or_else(|error| error, again);
+    Err(Failure::new(FAILED, "cannot run itself again", error, "start it as a process without children"))
+}
+
+/// A process, the child that it waits for if it is a restorer, and so on.
 fn first_children(pid: i32) -> impl Iterator<Item = i32> {
-    std::iter::successors(Some(pid), |&pid| tree::children(pid).first().copied())
+    std::iter::successors(Some(pid), |&pid| awaited_by(pid))
 }
 
 /// The processes of a `migckpt restore` with this PID, outermost first. Another program has none.

@@ -76,9 +76,15 @@ pub struct RestoreArguments {
     /// Take a job over from another home, for migd
     #[arg(long, hide = true, conflicts_with_all = ["detach", "dry_run"])]
     take_over: bool,
+    /// The PIDs of the children that this process has had before the command
+    #[arg(long, hide = true)]
+    inherited: Option<String>,
 }
 
 pub fn run(arguments: &RestoreArguments, carrier: &Carrier) -> Result<ExitCode, Failure> {
+    if arguments.inherited.is_none() {
+        own_pids::name_inherited()?;
+    }
     if arguments.take_over {
         return handover::take_over(carrier);
     }

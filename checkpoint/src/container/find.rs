@@ -40,6 +40,19 @@ pub fn is_restorer(pid: i32) -> bool {
     program == Some(b"migckpt") && words.next() == Some(b"restore")
 }
 
+/// The option by which `migckpt restore` shows which of its children it has not made.
+pub const INHERITED: &str = "--inherited=";
+
+/// The child for which a process of `migckpt restore` waits. Later children are orphans.
+pub fn awaited_by(restorer: i32) -> Option<i32> {
+    let words = proc::read(restorer, "cmdline").unwrap_or_default();
+    let words = String::from_utf8_lossy(&words);
+    let inherited =
+        words.split('\0').nth(2).and_then(|word| word.strip_prefix(INHERITED)).unwrap_or_default();
+    let is_own = |child: &i32| inherited.split(',').all(|other| other.parse() != Ok(*child));
+    crate::inspect::tree::children(restorer).into_iter().find(is_own)
+}
+
 /// Whether a process of `migckpt restore` is in the container that it has restored.
 pub fn is_in_restored_container(pid: i32) -> bool {
     proc::read(pid, "comm").is_ok_and(|name| name.trim_ascii_end() == REAPER_NAME.to_bytes())

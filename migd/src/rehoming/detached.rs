@@ -7,6 +7,8 @@ use crate::moves::{self, Cause, Wish, home_shepherds};
 use crate::{Daemon, State};
 use api::jobs::NewHome;
 use api::{ApiError, ErrorKind, error};
+use checkpoint::inspect::tree;
+use migration::preflight::limits;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
@@ -103,6 +105,10 @@ impl Leaving {
     async fn carry_out(&self, id: u64, nodes: Vec<String>) -> Result<(String, Option<f64>), Failure> {
         // Nothing is stopped for a job that cannot leave.
         self.sending()?.check_ties().await?;
+        if !limits::of(&tree::descendants(self.first), &moves::prepare::node_groups(&self.daemon))?.is_empty()
+        {
+            return Err("its control group has a limit, which another home would not set".to_string().into());
+        }
         let (mut refusals, mut tried) = (Vec::new(), 0);
         for node in nodes {
             if let Err(why) = self.sending()?.sound_out(&node).await {

@@ -1,5 +1,6 @@
 //! Detached jobs, and their changes of home.
 
+use linux::control_groups::{LimitedGroup, Limits};
 use systest::lab::{Lab, Ran, Running, wait_until};
 
 /// Counts through a pipe until the file `end` is there, and then tells whether its PID has changed.
@@ -120,6 +121,37 @@ fn a_job_of_roots_is_waited_for_through_its_homes_and_gets_each_signal_once() {
     lab.sh("node1", &format!("mosctl kill {job}")).ok();
     assert_eq!(waiting.end().status, 5);
     assert_eq!(lab.sh("node1", "cat /data/log").ok(), "ready\nsignal\n");
+}
+
+#[test]
+fn a_job_does_not_leave_its_limits_behind() {
+    let Some(lab) = lab(2) else { return };
+    let limits = Limits { tasks: Some(50), ..Limits::default() };
+    let Ok(group) = LimitedGroup::make(limits, None, &format!("moslab-{}@test", lab.name())) else {
+        return systest::skip("needs a control group for tasks");
+    };
+    let starter = lab.start(
+        "node1",
+        "cd /data; touch 0; until [ -e 1 ]; do sleep 0.02; done; exec mosrun --detach -J own sleep 600",
+    );
+    lab.until("node1", "test -e /data/0");
+    let script = linux::proc::text(starter.pid(), &format!("task/{}/children", starter.pid()))
+        .expect("it has a child");
+    group.take(script.trim().parse().expect("a PID")).expect("it enters");
+    lab.sh("node1", "touch /data/1").ok();
+    starter.end().ok();
+    lab.sh("node1", "mosctl rehome job:own node2").complains("its control group has a limit");
+    lab.sh("node1", "mosctl kill job:own; mosctl wait job:own");
+}
+
+#[test]
+fn a_dump_of_a_restore_saves_its_process_and_not_an_inherited_child() {
+    let lab = still_lab!(1);
+    lab.put("again.sh", include_str!("../../../programs/recovery/homes/again.sh"));
+    assert_eq!(
+        lab.sh("node1", "cd /srv; bash again.sh").ok(),
+        "the other child lives\nthe script has gone on\n"
+    );
 }
 
 #[test]

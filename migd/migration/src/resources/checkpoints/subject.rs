@@ -4,7 +4,7 @@
 //! ordinary user there are two of these, and the second has made namespaces. The next restore brings its own.
 
 use crate::preflight::is_restorer;
-use checkpoint::container::find::is_in_restored_container;
+use checkpoint::container::find::{awaited_by, is_in_restored_container};
 use checkpoint::inspect::tree;
 use linux::namespaces::Namespaces;
 use linux::proc::status::Status;
@@ -29,8 +29,7 @@ impl Subject {
         let usual = restorer.map_or_else(|| Namespaces::ours().clone(), given_by);
         let mut subject = Subject { pid: first, usual };
         while is_restorer(subject.pid) {
-            // Later children are orphans.
-            subject = Subject { pid: *tree::children(subject.pid).first()?, usual: given_by(subject.pid) };
+            subject = Subject { pid: awaited_by(subject.pid)?, usual: given_by(subject.pid) };
         }
         // The restorer lets the processes go one after the other. One that it has not filled yet still has its command line.
         let is_held = |pid| {
