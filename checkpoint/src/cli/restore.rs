@@ -235,6 +235,9 @@ fn restore(
         // Other files may have had other numbers after any restore.
         let binding = if arguments.changed_files { 0 } else { copied.len() };
         numbers = Numbers { binding, ..handover::numbers(&images[0], copied) };
+    } else if let Some(container) = &images[0].supplement.container {
+        numbers.files =
+            crate::container::made_anew(container, handover::numbers(&images[0], Vec::new()).files);
     }
     let blockers = tree::blockers(&images);
     if !blockers.is_empty() {

@@ -131,22 +131,8 @@ pub fn remember(daemon: &Daemon, pid: i32) {
 /// Makes a process that nobody started with `mosrun` a job of its own. A child of a job that no look at `/proc` has
 /// shown yet joins that job.
 fn take_in(daemon: &Daemon, stat: &Stat, uid: u32) {
-    let above = std::iter::successors(Some(stat.parent), |pid| {
-        processes::read(*pid, daemon.units).map(|stat| stat.parent)
-    });
-    let above: Vec<i32> = above.take_while(|pid| *pid > 1).take(MAX_DEPTH).collect();
-    {
-        let mut state = daemon.lock();
-        // A look at `/proc` may have come between.
-        if state.jobs.has(stat.pid) {
-            return;
-        }
-        let relative = above.into_iter().find(|pid| state.jobs.has(*pid));
-        if relative.is_some_and(|relative| state.jobs.adopt(stat, relative)) {
-            // A relative may be another user's.
-            state.jobs.looked(stat.pid, processes::command_line(stat.pid), Some(uid));
-            return;
-        }
+    if adopt_with_ancestors(daemon, stat) {
+        return;
     }
     let spec = api::JobSpec {
         io_bound: true,
@@ -160,4 +146,20 @@ fn take_in(daemon: &Daemon, stat: &Stat, uid: u32) {
 fn somebody_elses(pid: i32) -> ApiError {
     let why = "it belongs to another user";
     error(ErrorKind::Refused, format!("process {pid} is not yours"), why, "ask its owner, or be root")
+}
+
+/// Adds a process to the job of its nearest known ancestor, with all between them: a family is found by its parents. `false`: it
+/// belongs to no job.
+pub fn adopt_with_ancestors(daemon: &Daemon, stat: &Stat) -> bool {
+    let parent = |child: &Stat| processes::read(child.parent, daemon.units).filter(|_| child.parent > 1);
+    let line = Vec::from_iter(std::iter::successors(Some(stat.clone()), parent).take(MAX_DEPTH));
+    let jobs = &mut daemon.lock().jobs;
+    let Some(known) = line.iter().position(|one| jobs.has(one.pid)) else { return false };
+    for one in line[..known].iter().rev() {
+        if jobs.adopt(one, one.parent) {
+            // A relative may be another user's.
+            jobs.looked(one.pid, processes::command_line(one.pid), processes::owner(one.pid));
+        }
+    }
+    jobs.has(stat.pid)
 }

@@ -16,8 +16,13 @@ fn adopt_members(daemon: &Daemon, pids: &[i32]) {
     for &pid in pids {
         let is_known = daemon.lock().jobs.knows(pid);
         if !is_known && let Some(stat) = processes::read(pid, daemon.units) {
+            // The parent of a restored job stays at home, and may be as new.
+            if !pids.contains(&stat.parent) {
+                crate::jobs::lookup::adopt_with_ancestors(daemon, &stat);
+                continue;
+            }
             let jobs = &mut daemon.lock().jobs;
-            if pids.contains(&stat.parent) && jobs.adopt(&stat, stat.parent) {
+            if jobs.adopt(&stat, stat.parent) {
                 // The next look finds another name, and so reads its command line and owner.
                 jobs.get_mut(pid).map(|process| process.program.rename(""));
             }

@@ -130,6 +130,7 @@ FACTS: dict[str, Callable[[], object]] = {
     "hosts": lambda: read("/etc/hosts"),
     "folder": lambda: (os.getcwd(), os.stat(".").st_ino),
     "open files": lambda: (mapped[:6], os.pread(removed, 9, 0), os.path.samefile(f"/proc/self/fd/{kept.fileno()}", "/tmp/kept")),
+    "numbers of an open file": lambda: [(it.st_dev, it.st_ino) for it in (os.fstat(kept.fileno()), os.stat("/tmp/kept"))],
     "interfaces": socket.if_nameindex,
     "settings": lambda: read("/proc/sys/net/ipv4/ping_group_range"),
     "sockets": echo,

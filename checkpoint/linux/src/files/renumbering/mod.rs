@@ -20,7 +20,7 @@ const ANY: u64 = 0;
 /// `st_dev` and `st_ino`.
 type Id = (u64, u64);
 
-/// The part of a file's attributes that a copy cannot be given.
+/// The part of a file's attributes that a copy cannot be given. It is part of the stored format of a scratch.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub struct Stamp {
     /// `st_dev` and `st_ino`.
