@@ -16,6 +16,7 @@ use crate::restore::clocks::{self, Clocks};
 use crate::restore::standalone::{self, Standalone};
 use linux::control_groups::LimitedGroup;
 use linux::fork::{Side, exit_now, fork};
+use linux::renumbering::Renumbered;
 use linux::wait;
 use nix::sched::{CloneFlags, setns, unshare};
 use nix::sys::signal::SigSet;
@@ -133,12 +134,12 @@ pub enum Place {
     Beside(Clocks),
 }
 
-/// Makes the container of the images, and runs `restore` inside of it.
+/// Makes the container of the images, and runs `restore` inside of it, with the files that have other numbers there.
 pub fn restore<R: Read>(
     mut images: Vec<ProcessImage>,
     mut stream: StreamReader<R>,
     how: Standalone,
-    restore: impl FnOnce(Vec<ProcessImage>, StreamReader<R>, Place) -> Result<ExitCode, Failure>,
+    restore: impl FnOnce(Vec<ProcessImage>, StreamReader<R>, Place, Vec<Renumbered>) -> Result<ExitCode, Failure>,
 ) -> Result<ExitCode, Failure> {
     let image = images[0].supplement.container.clone().unwrap_or_default();
     let what = format!("the container of process {} was not restored; the image is as it was", images[0].pid);
@@ -161,10 +162,11 @@ pub fn restore<R: Read>(
     let group = std::mem::ManuallyDrop::new(group);
     let outer = linux::proc::mountinfo::own().map_err(failed)?;
     unshare_others(&image).map_err(failed)?;
+    let mut renumbered = Vec::new();
     let mut move_in = |images: &mut [ProcessImage]| {
         group.take(0)?;
         build(&image, Some(&mut stream), how.other_files)?;
-        descriptors::renumber(images, &outer);
+        renumbered = descriptors::renumber(images, &outer);
         io::Result::Ok(())
     };
     if images[0].pid != 1 {
@@ -176,7 +178,12 @@ pub fn restore<R: Read>(
         drop(told);
         let named = nix::sys::prctl::set_name(REAPER_NAME).map_err(Into::into);
         named.and_then(|()| move_in(&mut images)).and_then(|()| begin(&image)).map_err(failed)?;
-        return restore(images, stream, Place::First(Outside(std::os::fd::OwnedFd::from(tell).into())));
+        return restore(
+            images,
+            stream,
+            Place::First(Outside(std::os::fd::OwnedFd::from(tell).into())),
+            renumbered,
+        );
     }
     let (clocks, _for_children) =
         clocks::continue_from(&images[0]).map_err(|error| failed(io::Error::other(error)))?;
@@ -206,7 +213,7 @@ pub fn restore<R: Read>(
         let follow = |()| line.write_all(&[0]).and_then(|()| line.read_to_end(&mut Vec::new()));
         move_in(&mut images).and_then(follow).map_err(failed)?;
         drop(line);
-        return restore(images, stream, Place::Beside(clocks));
+        return restore(images, stream, Place::Beside(clocks), renumbered);
     };
     drop(line);
     match child::exit_status(wait::child(restorer).map_err(|errno| failed(errno.into()))?) {

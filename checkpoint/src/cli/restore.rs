@@ -119,7 +119,7 @@ pub fn run(arguments: &RestoreArguments, carrier: &Carrier) -> Result<ExitCode, 
     let request = Request { arguments, newest: &newest, location, before: &before, how };
     let status = if states[0].supplement.container.is_some() {
         let location = request.location.seen_from_inside();
-        container::restore(states, stream, how, |images, stream, place| {
+        container::restore(states, stream, how, |images, stream, place, files| {
             let (outside, empty_root) = match place {
                 Place::First(outside) => (Some(outside), None),
                 Place::Beside(clocks) => (None, Some(clocks)),
@@ -129,12 +129,13 @@ pub fn run(arguments: &RestoreArguments, carrier: &Carrier) -> Result<ExitCode, 
                 images,
                 stream,
                 outside,
+                Numbers { files, binding: 0 },
             )
         })
     } else if arguments.own_pids || !own_pids::may_choose() || are_taken() {
-        own_pids::run(|outside| restore(request, states, stream, Some(outside)))
+        own_pids::run(|outside| restore(request, states, stream, Some(outside), Numbers::default()))
     } else {
-        restore(request, states, stream, None)
+        restore(request, states, stream, None, Numbers::default())
     };
     if let Some(terminal) = terminal.filter(|_| own == std::process::id()) {
         terminal.take_back();
@@ -225,19 +226,17 @@ fn restore(
     mut images: Vec<ProcessImage>,
     mut stream: StreamReader<Box<dyn std::io::Read>>,
     mut outside: Option<Outside>,
+    mut numbers: Numbers,
 ) -> Result<ExitCode, Failure> {
     let is_container = images[0].supplement.container.is_some();
     before.review.amend(&mut images, arguments.dry_run);
-    let (mut numbers, mut trial) = (Numbers::default(), Trial::default());
+    let mut trial = Trial::default();
     if let Some((saved, copied)) = &before.scratch {
         let copied = if arguments.dry_run { trial.cover(saved)? } else { copied.clone() };
         scratch::adopt(saved, &mut images)?;
         // Other files may have had other numbers after any restore.
         let binding = if arguments.changed_files { 0 } else { copied.len() };
         numbers = Numbers { binding, ..handover::numbers(&images[0], copied) };
-    } else if let Some(container) = &images[0].supplement.container {
-        numbers.files =
-            crate::container::made_anew(container, handover::numbers(&images[0], Vec::new()).files);
     }
     let blockers = tree::blockers(&images);
     if !blockers.is_empty() {

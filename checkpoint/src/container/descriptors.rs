@@ -6,6 +6,7 @@ use crate::image::container::{ContainerImage, Source};
 use crate::image::{Backing, FileKind, OpenFile, ProcessImage};
 use crate::inspect::{self, Rules, family::Family, nameless};
 use linux::proc::{self, fdinfo::FdInfo, mountinfo::Mount};
+use linux::renumbering::{Renumbered, Stamp};
 use nix::sys::statfs::{OVERLAYFS_SUPER_MAGIC, TMPFS_MAGIC, statfs};
 use std::cell::LazyCell;
 use std::collections::BTreeSet;
@@ -116,7 +117,8 @@ pub fn check_outside(images: &[ProcessImage]) -> io::Result<()> {
 }
 
 /// Gives the images the ids that files have in the file systems which the restore has made. `outer`: the mounts outside.
-pub fn renumber(images: &mut [ProcessImage], outer: &[Mount]) {
+/// Returns the old and new ids of the files that are in use.
+pub fn renumber(images: &mut [ProcessImage], outer: &[Mount]) -> Vec<Renumbered> {
     let new_id = |path: &[u8]| {
         let found = fs::metadata(path_of(path))
             .ok()
@@ -124,17 +126,22 @@ pub fn renumber(images: &mut [ProcessImage], outer: &[Mount]) {
         let kind = statfs(path).ok()?.filesystem_type();
         [TMPFS_MAGIC, OVERLAYFS_SUPER_MAGIC].contains(&kind).then(|| (found.dev(), found.ino()))
     };
+    let mut changed = Vec::new();
     for image in images {
-        image.supplement.marks.iter_mut().for_each(|mark| mark.id = new_id(&mark.path).unwrap_or(mark.id));
-        image
-            .supplement
-            .places
-            .iter_mut()
-            .for_each(|place| place.id = new_id(&place.path).unwrap_or(place.id));
+        let marks = image.supplement.marks.iter_mut().map(|mark| (&mark.path, &mut mark.id));
+        let places = image.supplement.places.iter_mut().map(|place| (&place.path, &mut place.id));
+        // The first file decides about its device, and only the folders of an overlay all have the same one.
+        for (new, id) in places.chain(marks).filter_map(|(path, id)| Some((new_id(path)?, id))) {
+            changed.push(Renumbered {
+                here: Stamp::timeless(new),
+                was: Stamp::timeless(std::mem::replace(id, new)),
+            });
+        }
         for vma in &mut image.mm.vmas {
             if let Backing::File(file) = &mut vma.backing {
                 (file.dev, file.ino) = new_id(&file.path).unwrap_or((file.dev, file.ino));
             }
         }
     }
+    changed
 }

@@ -14,11 +14,10 @@ mod mounts;
 pub mod settings;
 
 use crate::image::ProcessImage;
-use crate::image::container::{ContainerImage, MountImage, Source};
+use crate::image::container::ContainerImage;
 use linux::control_groups::{self, Limits};
 use linux::namespaces::{self, Namespaces, UserMaps, inner_session};
 use linux::proc::{self, status::Status};
-use linux::renumbering::Renumbered;
 use nix::sched::{CloneFlags, setns};
 use std::collections::BTreeSet;
 use std::fmt::Display;
@@ -50,25 +49,6 @@ static ENTERED: OnceLock<BTreeSet<(u64, u64)>> = OnceLock::new();
 /// The path by which a process that works inside reaches this absolute path outside.
 pub fn outside(path: impl AsRef<Path>) -> PathBuf {
     Path::new(".").join(path.as_ref().strip_prefix("/").unwrap_or(path.as_ref()))
-}
-
-/// Those of these files whose file systems a restore has made anew. The caller works inside. A file of the machine's that has other
-/// numbers has been replaced, and is not to pass for the old one.
-pub fn made_anew(image: &ContainerImage, mut files: Vec<Renumbered>) -> Vec<Renumbered> {
-    let is_own = |mount: &&MountImage| {
-        let source = mount.source.and_then(|index| image.sources.get(index as usize));
-        mount.is_folder
-            && matches!(source, Some(Source::Copy { .. } | Source::Outside { spare: Some(_), .. }))
-    };
-    let points = image
-        .mounts
-        .iter()
-        .filter(is_own)
-        .filter_map(|mount| linux::file_identity::of(mount.point.as_ref()).ok());
-    let devices = BTreeSet::from_iter(points.map(|found| found.dev));
-    // The files of an overlay may have a device number for each layer.
-    files.retain(|file| file.here.id.0 != file.was.id.0 || devices.contains(&file.here.id.0));
-    files
 }
 
 /// Puts the subject before an error's text.
