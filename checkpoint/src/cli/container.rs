@@ -128,7 +128,7 @@ fn unshare_others(image: &ContainerImage) -> io::Result<()> {
 
 /// The restorer's place in a container.
 pub enum Place {
-    /// It is PID 1.
+    /// The restorer is PID 1.
     First(Outside),
     /// PID 1 is an empty task with these clocks, which is to be the first process of the image.
     Beside(Clocks),

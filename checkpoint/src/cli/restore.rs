@@ -210,7 +210,7 @@ fn unreadable(location: &Location, error: StreamError) -> Failure {
     Failure::new(FAILED, what, error, "the image cannot be used; take another one")
 }
 
-/// What is to be restored, and how.
+/// The image that is to be restored, with the options of the restore.
 struct Request<'a> {
     arguments: &'a RestoreArguments,
     /// The place that the user has named, and the image there.

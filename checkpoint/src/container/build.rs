@@ -42,7 +42,7 @@ fn mount_new(kind: &str, at: &Path, options: &str) -> io::Result<()> {
         .or_else(|_| make(MsFlags::MS_RDONLY).map_err(about(format!("mounting a new {kind}"))))
 }
 
-/// What a source has outside.
+/// The files of a source outside of the container.
 enum Found {
     /// A copy of its mount.
     Mount(OwnedFd),
@@ -198,7 +198,7 @@ fn stage<R: Read>(
 }
 
 /// Keeps the container from unmounting anything and from changing attributes, as the kernel does not tell which mounts were locked.
-/// It locks those that it copies to a namespace of another owner (mount_namespaces(7)).
+/// The kernel locks the mounts that it copies to a namespace of another owner (mount_namespaces(7)).
 fn lock_mounts() -> io::Result<()> {
     let (ended, alive) = io::pipe()?;
     let child = match fork(libc::CLONE_NEWUSER | libc::CLONE_NEWNS, None)? {

@@ -273,7 +273,7 @@ impl Survey<'_> {
         };
         let is_whole = mount.root == Path::new("/");
         let spare = match mount.kind.as_str() {
-            // What has the same name inside and outside, or is another user's, was not made for the container.
+            // A file that has the same name inside and outside, or is another user's, was not made for the container.
             _ if path == mount.point => None,
             _ if self.image.users.is_some() && found.uid() != self.image.owner => None,
             _ if found.is_file() => (found.len() <= SPARE).then(Spare::default),

@@ -1,4 +1,4 @@
-//! What an image holds of the container around its processes ([`crate::container`]).
+//! The part of an image that describes the container around its processes ([`crate::container`]).
 
 use linux::control_groups::Limits;
 use linux::namespaces::UserMaps;

@@ -65,7 +65,7 @@ fn closing<T: Ord + Copy>(pairs: &BTreeMap<T, T>) -> Vec<(T, T)> {
     taken.copied().zip(pairs.keys().filter(|key| !values.contains(key)).copied()).collect()
 }
 
-/// Those pairs whose key and value no earlier one has.
+/// A one-to-one mapping of the pairs. A pair is left out if an earlier one has its key or its value.
 fn one_to_one<T: Ord + Copy>(pairs: impl Iterator<Item = (T, T)>) -> BTreeMap<T, T> {
     let (mut chosen, mut values) = (BTreeMap::new(), BTreeSet::new());
     for (key, value) in pairs {
@@ -109,7 +109,7 @@ impl Table {
         Table { rows }
     }
 
-    /// What the process is shown for an answer of the kernel.
+    /// The stamp that the process is shown for an answer of the kernel.
     pub fn shows(&self, here: Stamp) -> Stamp {
         match (self.rows.get(&here.id), self.rows.get(&(here.id.0, ANY))) {
             (Some(&(changed, shown)), _) if changed == here.changed => shown,
