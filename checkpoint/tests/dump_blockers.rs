@@ -101,7 +101,8 @@ fn sockets() {
     goes_along(
         "import socket, os; s = socket.socket(socket.AF_UNIX); s.bind('\\0migckpt-test-%d' % os.getpid())",
     );
-    refused("import socket; s = socket.socket(16, socket.SOCK_RAW, 0); s.bind((0, 0))", "a netlink socket");
+    goes_along("import socket; s = socket.socket(16, socket.SOCK_RAW, 0); s.bind((0, 0))");
+    refused("import socket; s = socket.socket(16, socket.SOCK_RAW, 0); s.bind((0, 1))", "a netlink socket");
     // A pair goes along, and what was one. Of those whose other end somebody else has, only a stream can stay at home.
     for pair in ["a, b = socket.socketpair()", "a, b = socket.socketpair(); b.close()"] {
         goes_along(&format!("import socket; {pair}"));
@@ -121,7 +122,7 @@ fn descriptors() {
     goes_along("f = libc.inotify_init1(0)");
     goes_along("import os; f = os.pidfd_open(os.getpid())");
     refused("import os; f = os.pidfd_open(os.getppid())", "a pidfd of process");
-    refused("import os; a, b = os.openpty(); os.close(b)", "the master side of a pseudo-terminal");
+    goes_along("import os; a, b = os.openpty(); os.close(b)");
     goes_along("f = open('/proc/self/status')");
     refused("f = open('/proc/self/status', 'rb', 0); f.read(1)", "a file of the process file system");
     refused("f = open('/proc/1/status')", "a file of the process file system");

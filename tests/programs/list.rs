@@ -340,8 +340,6 @@ const STRESSED: &str = "cat out errors | sed -e 's/\\[[0-9]*\\]//' -e 's/complet
 
 /// The refusals that are allowed for some of these programs, until the features exist: command and words.
 const WAITING: &[(&str, &str)] = &[
-    // This is PostgreSQL's interlock.
-    ("migrate", "System V shared memory"),
     ("migckpt", "pseudo-terminal"),
     ("migckpt", "is not accepted yet"),
     // These are TCP sockets in the middle of making or ending a connection.
@@ -353,7 +351,6 @@ const WAITING: &[(&str, &str)] = &[
     ("migckpt", "a pipe to another process"),
     // This child was born after the look at the family.
     ("migrate", "only a process without children moves"),
-    ("migrate", "pseudo-terminal"),
     // tmux runs the set-group-ID program utempter for each window.
     ("migrate", "has several ids"),
     ("migrate", "socket"),

@@ -6,7 +6,7 @@ use super::{Deputy, DeputyEvent, SigInfo};
 use crate::image::{Backing, ProcessImage, Vma};
 use crate::patches::stub::{self, PAGE, Phase};
 use crate::ranges::{Ranges, to_unmap};
-use crate::restore::prefill;
+use crate::restore::{prefill, signal_driven};
 use crate::tracee::{ALL_SIGNALS, Call, Tracee, TraceeError, is_continued};
 use linux::ptrace::{self, SIGINFO_LEN};
 use std::collections::VecDeque;
@@ -52,6 +52,7 @@ impl Deputy {
     /// Parks a deputy again that was frozen for a home-coming which came to nothing.
     pub fn park_again(mut tracee: Tracee, image: &ProcessImage) -> Result<Deputy, TraceeError> {
         disarm_timers(&mut tracee, image)?;
+        signal_driven::disarm(&mut tracee, image)?;
         // The rebuild may have registered some threads for rseq already.
         for i in 0..tracee.thread_count() {
             let rseq = ptrace::rseq(tracee.tid(i)).unwrap_or_default();
@@ -123,6 +124,7 @@ impl Deputy {
 fn leave(tracee: &mut Tracee, image: &ProcessImage) -> Result<(), TraceeError> {
     tracee.install_stub(&[])?;
     disarm_timers(tracee, image)?;
+    signal_driven::disarm(tracee, image)?;
     forget_taken(tracee, image)?;
     unregister_rseq(tracee)?;
     tracee.write_journal(Phase::Parked)

@@ -276,6 +276,7 @@ impl FrozenTree {
                 target.at.0 = live_tids(target.at.0).filter(|&pid| pid != 0).unwrap_or(target.at.0);
             }
         }
+        owners::number_inside(family, &mut images);
         share_memory(&mut images);
         self.read_reports(&mut images)?;
         Ok(images)

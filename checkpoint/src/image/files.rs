@@ -314,6 +314,16 @@ impl OpenFile {
             && self.flags & libc::O_PATH as u32 == 0
     }
 
+    /// Whether the file sends its owner a signal when it becomes ready (`O_ASYNC`). A lease sets the same flag for its own signal.
+    pub fn is_signal_driven(&self) -> bool {
+        self.flags & libc::O_ASYNC as u32 != 0 && self.locks.iter().all(|lock| lock.kind != LockKind::Lease)
+    }
+
+    /// Whether the file is the master side of a pseudo-terminal.
+    pub fn is_master(&self) -> bool {
+        self.stat.2 & libc::S_IFMT == libc::S_IFCHR && self.stat.3 == libc::makedev(5, 2)
+    }
+
     /// Whether the file is an inotify(7), whatever it watches.
     pub fn is_inotify(&self) -> bool {
         self.link == b"anon_inode:inotify"

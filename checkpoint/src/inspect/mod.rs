@@ -14,13 +14,14 @@ pub mod ties;
 pub use advice::advice;
 pub(crate) use descriptors::file_names;
 pub use descriptors::{
-    files, locks, marks, nameless, pipes, proc_files, shared_epolls, terminals, timers, urings, watches,
+    files, locks, marks, nameless, pipes, proc_files, route_sockets, shared_epolls, terminals, timers,
+    urings, watches,
 };
 pub use memory::{mapped_files, mappings, objects, semaphores};
 pub(crate) use processes::parallel;
 pub use processes::{family, filters, limits, owners, process_settings, relations, shares, tree};
 
-use crate::image::{FileKind, FilesImage, LockKind, OpenFile, ProcessImage, Vma};
+use crate::image::{FileKind, FilesImage, OpenFile, ProcessImage, Vma};
 use linux::bpf::threads;
 use linux::proc::status::Status;
 use linux::{proc, vm_flags};
@@ -220,8 +221,10 @@ fn inspect_family(
     found.extend(family.map(1, look).into_iter().flatten());
     let tables: Vec<(i32, &FilesImage)> =
         found.iter().map(|(pid, one)| (proc::live_tid(*pid), &one.files)).collect();
-    let mut of_terminals = terminals::blockers(&tables, family);
+    let mut of_terminals = Vec::new();
+    // In a move, both sides of a pseudo-terminal stay at home.
     if rules == Rules::Standalone {
+        of_terminals = terminals::blockers(&tables, family);
         of_terminals.extend(terminals::strangers(&tables));
     }
     for (pid, blocker) in sockets::blockers(&tables, family, rules).into_iter().chain(of_terminals) {
@@ -283,7 +286,10 @@ fn inspect_prepared(
         vmas = mappings::read(live_tid).map_err(io)?;
     }
     mappings::forget_tracking(live_tid, &mut vmas);
-    let files = files::read(live_tid, family).map_err(io)?;
+    let mut files = files::read(live_tid, family).map_err(io)?;
+    if rules == Rules::Homed {
+        route_sockets::mark_idle(live_tid, &mut files);
+    }
     let seen = threads::of_many(pid);
     tree::relatives(pid, &status, seen.as_deref(), family, rules, &mut blockers);
     tree::surroundings(live_tid, family, rules, &mut blockers);
@@ -384,14 +390,10 @@ fn why_not_file(file: &OpenFile, fd: i32, rules: Rules) -> Option<String> {
     if let FileKind::Unsupported { what } = &file.kind {
         return Some(what.clone());
     }
-    if matches!(file.kind, FileKind::PtyMaster { .. }) && rules == Rules::Homed {
-        return Some("the master side of a pseudo-terminal".into());
-    }
-    // A lease sets O_ASYNC too, and is reported by itself.
-    let leased = file.locks.iter().any(|lock| lock.kind == LockKind::Lease);
-    let signals = file.flags & libc::O_ASYNC as u32 != 0 && !leased;
     match rules {
-        Rules::Homed if signals => Some("signal-driven (F_SETOWN, O_ASYNC)".into()),
+        Rules::Homed if file.is_signal_driven() && !owners::goes_along(file) => {
+            Some(owners::SIGNAL_DRIVEN.into())
+        }
         Rules::Homed => match &file.kind {
             FileKind::Memfd if !file.locks.is_empty() => Some(format!("a memfd with a lock, {}", name())),
             FileKind::Regular { deleted: true } if file.link == b"/dev/zero (deleted)" => {

@@ -23,6 +23,7 @@ mod tasks;
 pub use descriptors::files::make_local;
 use descriptors::inside::path_to_own;
 pub use descriptors::inside::{give_up_replaced, open_by_path, open_inside};
+pub(crate) use descriptors::signal_driven;
 pub use descriptors::watches::watch_closed;
 pub use descriptors::{numbers, pipes};
 pub use error::RestoreError;
@@ -386,7 +387,9 @@ impl<'a> Rebuild<'a> {
             if options.credentials.is_some() || options.misc { layout::dumpable(image) } else { Vec::new() };
         calls.extend(process_settings::at_last(image));
         tracee.must_all(0, &calls)?;
-        if !options.epolls {
+        if options.epolls {
+            signal_driven::arm(tracee, image)?;
+        } else {
             urings::start_threads(tracee, image)?;
         }
         if options.is_guest {

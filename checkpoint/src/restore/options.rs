@@ -27,7 +27,7 @@ pub struct RebuildOptions {
     pub copies_vdso: bool,
     /// Leave the process stopped if it was.
     pub stop: bool,
-    /// Make epolls: the caller has built the descriptor table without them.
+    /// Make epolls, and give signal-driven files their owners: the caller has built the descriptor table without them.
     pub epolls: bool,
     /// The process' clocks that count from boot go on where they were. What is due at a time of such a clock is set to
     /// that time.

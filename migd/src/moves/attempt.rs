@@ -46,8 +46,7 @@ pub async fn attempts(
             error.kind == ErrorKind::NotMigratable
                 && error.blockers.iter().all(|blocker| blocker.kind == "fd")
         });
-        let is_asked_for = matches!(wish.cause, Cause::User | Cause::Expel);
-        if !(was_frozen && may_pass && is_asked_for)
+        if !(was_frozen && may_pass && wish.cause.is_asked_for())
             || made >= MOST
             || begun.elapsed() > WITHIN.min(wish.limit)
         {
@@ -97,6 +96,7 @@ async fn attempt(daemon: &Arc<Daemon>, id: u64, root: i32, wish: &Wish) -> Resul
         relatives,
         is_whole_job,
         is_client,
+        is_asked_for: wish.cause.is_asked_for(),
     };
     // A shepherd that has just brought the process home is still there, and ends before it reads the order. Then
     // another one is started.

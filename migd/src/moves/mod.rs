@@ -56,6 +56,11 @@ pub enum Cause {
 }
 
 impl Cause {
+    /// Whether somebody waits for the move, which the balancer would just try again.
+    fn is_asked_for(self) -> bool {
+        matches!(self, Cause::User | Cause::Expel)
+    }
+
     fn as_str(self) -> &'static str {
         match self {
             Cause::Balancer => "balancer",

@@ -56,6 +56,9 @@ pub enum HomeOrder {
         /// The job has come home for a new connection before.
         #[serde(default)]
         is_client: bool,
+        /// A user has asked for the move, or it clears a node.
+        #[serde(default)]
+        is_asked_for: bool,
     },
     /// Call a migration off. If it is not committed, it fails, and the process runs on where it was.
     Cancel { id: u64 },

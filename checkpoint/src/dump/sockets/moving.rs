@@ -7,15 +7,12 @@ use super::backlog::{Backlog, Waiting};
 use super::{DumpError, InFlight, Others, connecting};
 use crate::image::sockets::{Peer, SocketImage};
 use crate::image::{FileKind, FilesImage, OpenFile, ProcessImage};
-use crate::inspect::sockets::internet::{events, is_of_loopback};
-use crate::inspect::{Blocker, Rules};
-use linux::fd::copy_of;
-use linux::{proc, socket};
+use crate::inspect::sockets::internet::is_of_loopback;
+use crate::inspect::{Blocker, Rules, route_sockets};
+use linux::proc;
 use nix::sched::{CloneFlags, setns};
-use nix::sys::socket::{NetlinkAddr, getsockname};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
-use std::os::fd::{AsFd, AsRawFd};
 
 /// The treatment of descriptors in flight.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -34,7 +31,9 @@ pub fn read(
     waiting: Waiting,
     passed: Passed,
 ) -> Result<(InFlight, Backlog), DumpError> {
-    pids.iter().zip(images.iter_mut()).for_each(|(&pid, image)| note_route_sockets(pid, image));
+    pids.iter()
+        .zip(images.iter_mut())
+        .for_each(|(&pid, image)| route_sockets::mark_idle(pid, &mut image.files));
     let is_socket = |image: &ProcessImage| {
         image.files.files.iter().any(|file| matches!(file.kind, FileKind::Socket { .. }))
     };
@@ -116,26 +115,6 @@ pub fn blockers_in_flight(files: &FilesImage) -> impl Iterator<Item = Blocker> {
         };
         Blocker { kind: "fd", what: format!("a descriptor in flight in a socket: {what}") }
     })
-}
-
-/// Marks the sockets that can be made anew, as nothing is in them. Programs make such a socket for a moment when they look
-/// up the address of a host.
-fn note_route_sockets(pid: i32, image: &mut ProcessImage) {
-    let first = image.files.first_fds();
-    for (fd, file) in first.into_iter().zip(&mut image.files.files) {
-        let is_unknown = matches!(file.kind, FileKind::Unsupported { .. });
-        let Some(fd) = fd.filter(|_| is_unknown && file.stat.2 & libc::S_IFMT == libc::S_IFSOCK) else {
-            continue;
-        };
-        let Ok(copy) = copy_of(pid, fd) else { continue };
-        let number = |name| socket::number(copy.as_fd(), libc::SOL_SOCKET, name);
-        let is_of_route = number(libc::SO_DOMAIN) == Ok(libc::AF_NETLINK)
-            && number(libc::SO_PROTOCOL) == Ok(libc::NETLINK_ROUTE);
-        let own = is_of_route.then(|| getsockname::<NetlinkAddr>(copy.as_raw_fd()).ok()).flatten();
-        if let Some(own) = own.filter(|own| own.groups() == 0 && events(copy.as_fd()).is_empty()) {
-            (file.kind, file.pos) = (FileKind::RouteSocket, own.pid().into());
-        }
-    }
 }
 
 /// The sockets that can go along, each with all that it is connected to.

@@ -8,6 +8,7 @@ pub mod nameless;
 pub mod pipes;
 mod plain_files;
 pub mod proc_files;
+pub mod route_sockets;
 pub mod shared_epolls;
 pub mod terminals;
 pub mod timers;

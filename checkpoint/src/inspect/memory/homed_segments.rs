@@ -1,7 +1,7 @@
 //! Names System V segments that keep their processes at home.
 //!
 //! Nobody at home can write to a segment while guests have it ([`crate::deputy::segments`]). So a family leaves only with segments
-//! that others are not meant to find.
+//! that one of its processes has made, and that no other process has attached.
 
 use super::segments::{Segment, maps_one_of, segment_of, segments};
 use crate::image::{Backing, MappedFile, Vma};
@@ -32,11 +32,11 @@ pub fn blockers(pid: i32, family: &Family, vmas: &[Vma], blockers: &mut Vec<Bloc
 }
 
 fn why_not(pid: i32, family: &Family, segment: &Segment, file: &MappedFile) -> Option<String> {
-    if segment.key != libc::IPC_PRIVATE {
-        return Some(format!("other programs can find by its key {:#x}", segment.key));
-    }
     if !segment.removed && !family.has(segment.maker) {
         return Some(format!("process {} has made", segment.maker));
+    }
+    if segment.key != libc::IPC_PRIVATE && segment.mode & 0o022 != 0 {
+        return Some(format!("other users can find by its key {:#x}, and write to", segment.key));
     }
     if !may_attach(pid, segment) {
         return Some("it might not be allowed to attach again".into());

@@ -2,10 +2,11 @@
 //! image must contain these processes too.
 
 use super::tree;
+use crate::image::sockets::SocketImage;
 use crate::image::{FileKind, FilesImage, OpenFile, ProcessImage};
 use crate::inspect::{Blocker, Rules};
-use linux::namespaces::PidNamespace;
-use linux::proc::status::Status;
+use linux::namespaces::{PidNamespace, inner_group, inner_id};
+use linux::proc::status::{Stat, Status};
 
 /// `F_OWNER_TID` (linux/fcntl.h): the file's signals go to a thread.
 pub const OWNER_TID: i32 = 0;
@@ -16,6 +17,62 @@ pub const OWNER_PGRP: i32 = 2;
 
 /// Stands in the place of an owner's type for a process, a thread, or a child that has ended.
 const ANY: i32 = -1;
+
+/// The blocker of a signal-driven file that cannot leave. The signal of a file that stays at home would overtake its data.
+pub const SIGNAL_DRIVEN: &str =
+    "signal-driven (F_SETOWN, O_ASYNC), and no pipe or pair of Unix sockets within the processes that move";
+
+/// Whether a move makes a file anew with its owner, as far as its kind tells.
+pub fn goes_along(file: &OpenFile) -> bool {
+    match &file.kind {
+        FileKind::Socket { what } => what.starts_with("Unix"),
+        kind => matches!(kind, FileKind::MovingSocket | FileKind::Pipe { internal: true }),
+    }
+}
+
+/// Names the files of an image whose signals a host could not send: others can call the socket, or the owner stays at home.
+pub fn for_hosts(image: &ProcessImage, all: &[ProcessImage]) -> Vec<Blocker> {
+    let why_not = |file: &OpenFile| {
+        let (kind, id, _) = file.owner;
+        let mut sockets = all.iter().flat_map(|image| &image.files.sockets);
+        let is_pair = |socket: &SocketImage| {
+            socket.ino == file.stat.1 && socket.family == libc::AF_UNIX && !socket.can_be_called()
+        };
+        if file.is_signal_driven() && file.kind == FileKind::MovingSocket && !sockets.any(is_pair) {
+            return Some(SIGNAL_DRIVEN.into());
+        }
+        let is_owner = |image: &ProcessImage| image.pid == id || image.threads.iter().any(|it| it.tid == id);
+        (id != 0 && (kind == OWNER_PGRP || !all.iter().any(is_owner))).then(|| stays_behind(kind, id))
+    };
+    let files = image.files.numbered().filter(|(_, file)| goes_along(file));
+    files
+        .filter_map(|(fd, file)| Some(Blocker { kind: "fd", what: format!("fd {fd}: {}", why_not(file)?) }))
+        .collect()
+}
+
+fn stays_behind(kind: i32, id: i32) -> String {
+    match kind {
+        OWNER_PGRP => format!("its signals go to a whole process group, {id}"),
+        _ => format!("its signals go to process {id}, which is not moved with it"),
+    }
+}
+
+/// Gives the owners of files the numbers that the processes know. `pids`: those of the images, as this program knows them.
+pub fn number_inside(pids: &[i32], images: &mut [ProcessImage]) {
+    let group_of = |pid: i32| Stat::read(pid).ok()?.number(5).map(|group| group as i32);
+    for (kind, id, _) in
+        images.iter_mut().flat_map(|image| &mut image.files.files).map(|file| &mut file.owner)
+    {
+        let inner = match (*kind, *id) {
+            (_, 0) => None,
+            (OWNER_PGRP, group) => {
+                inner_group(pids.iter().copied().find(|&pid| group_of(pid) == Some(group)).unwrap_or(group))
+            }
+            (_, task) => inner_id(task),
+        };
+        *id = inner.unwrap_or(*id);
+    }
+}
 
 /// Names references to processes outside a live family.
 pub fn outside(family: &[i32], files: &FilesImage, rules: Rules, blockers: &mut Vec<Blocker>) {
@@ -36,6 +93,12 @@ pub fn outside(family: &[i32], files: &FilesImage, rules: Rules, blockers: &mut 
         _ => false,
     };
     name_strangers(files, &known, rules, blockers);
+    for (fd, file) in files.numbered().filter(|(_, file)| rules == Rules::Homed && file.is_signal_driven()) {
+        let (kind, id, _) = file.owner;
+        if goes_along(file) && id != 0 && (kind == OWNER_PGRP || !known(kind, id)) {
+            blockers.push(Blocker { kind: "fd", what: format!("fd {fd}: {}", stays_behind(kind, id)) });
+        }
+    }
 }
 
 /// Names references to processes that are not in the image.
@@ -55,7 +118,7 @@ pub fn not_in_image(images: &[ProcessImage], rules: Rules, blockers: &mut Vec<Bl
     }
 }
 
-/// With [`Rules::Homed`], only pidfds go along. Receivers of signals are refused by themselves, or stay what they are.
+/// With [`Rules::Homed`], only pidfds count. Receivers of signals are the subject of [`for_hosts`].
 fn name_strangers(
     files: &FilesImage,
     known: &dyn Fn(i32, i32) -> bool,

@@ -5,6 +5,7 @@ pub(super) mod inside;
 pub(super) mod nameless;
 pub mod numbers;
 pub mod pipes;
+pub(crate) mod signal_driven;
 pub(super) mod terminals;
 pub(super) mod urings;
 pub(super) mod watches;

@@ -225,7 +225,9 @@ impl Home {
                 relatives,
                 is_whole_job,
                 is_client,
+                is_asked_for,
             }) => {
+                self.resources.ipc.is_asked_for = is_asked_for;
                 self.resources.folders.is_whole_job = is_whole_job;
                 (self.resources.sockets.relatives, self.resources.sockets.is_client) = (relatives, is_client);
                 let how = MoveParams { dry_run, manner, is_restless, is_plain };

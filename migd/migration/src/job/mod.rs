@@ -249,6 +249,7 @@ impl Job {
             relatives: Vec::new(),
             is_whole_job: false,
             is_client: false,
+            is_asked_for: false,
         };
         self.put_off.push_back(Event::Order(order));
     }

@@ -10,7 +10,7 @@ pub use checkpoint::container::find::is_restorer;
 use crate::rights;
 use api::{Blocker, Explanation};
 use checkpoint::dump::sockets::moving;
-use checkpoint::image::{FilesImage, ProcessImage};
+use checkpoint::image::{FileKind, FilesImage, ProcessImage};
 use checkpoint::inspect::sockets::staying;
 use checkpoint::inspect::{self, InventoryError, Rules};
 use linux::namespaces::{
@@ -122,6 +122,7 @@ pub fn blockers_for_hosts(images: &[ProcessImage]) -> Vec<Blocker> {
     let of_image = |image: &ProcessImage| {
         let (pid, mut found) = (image.pid, named(inspect::proc_files::of_image(image)));
         found.extend(named(inspect::urings::blockers(&image.files, &image.mm.vmas)));
+        found.extend(named(inspect::owners::for_hosts(image, images)));
         found.extend(named(inspect::filters::blocker(image, &images[0]).into_iter().collect()));
         if image.threads.iter().any(|thread| thread.apart.ended.is_some()) {
             let what = "its first thread has ended, and the others run on".into();
@@ -173,6 +174,7 @@ fn look_at(pid: i32, to: &str, relatives: &[i32], node: &limits::NodeGroups) -> 
     connections.retain(|one| seen.insert(one.ino));
     let is_plain = blockers.is_empty()
         && connections.is_empty()
+        && !asks_about_routes(&found)
         && staying::among(&tables_of(&found), true).is_empty()
         && Shareable::of_found(&found).is_empty();
     let bytes = found.iter().map(|(_, inventory)| inventory.bytes).sum::<u64>();
@@ -193,10 +195,17 @@ fn tables_of(found: &Inventories) -> Vec<(i32, &FilesImage)> {
     found.iter().map(|(pid, inventory)| (*pid, &inventory.files)).collect()
 }
 
+/// Whether the processes have a socket of rtnetlink(7). Home has to answer its next question.
+fn asks_about_routes(found: &Inventories) -> bool {
+    found.iter().flat_map(|(_, one)| &one.files.files).any(|file| file.kind == FileKind::RouteSocket)
+}
+
 /// Whether the processes have sockets that stay at home.
 pub(crate) fn leaves_sockets(found: &Inventories, relatives: &[i32]) -> bool {
     let tables = tables_of(found);
-    !staying::among(&tables, true).is_empty() || !staying::of_internet(&tables, relatives, false).is_empty()
+    asks_about_routes(found)
+        || !staying::among(&tables, true).is_empty()
+        || !staying::of_internet(&tables, relatives, false).is_empty()
 }
 
 /// Predicted time of a move of so much memory, ms. The freeze is a part of it.

@@ -1,8 +1,8 @@
 //! Rows of the feature table about events, watches and queues.
 
 use super::{
-    FILES, Feature, INVENTORY, IPC, Instead, LOOPBACK, OPEN_FILES, PROGRAMS, Refused, Same, VICTIMS,
-    WATCHING, Yes,
+    FILES, Feature, IPC, Instead, LOOPBACK, OPEN_FILES, PROGRAMS, Refused, SERVERS, Same, VICTIMS, WATCHING,
+    Yes,
 };
 
 pub const FEATURES: &[Feature] = &[
@@ -28,8 +28,8 @@ pub const FEATURES: &[Feature] = &[
     (
         "O_ASYNC, F_SETOWN, F_SETSIG",
         Yes(OPEN_FILES, "owners_are_signalled"),
-        Refused(INVENTORY, "signal-driven (F_SETOWN, O_ASYNC)"),
-        "",
+        Yes(SERVERS, "signal_driven_channels_go_along"),
+        "migrate: of pipes and pairs of Unix sockets within the job, whose owner moves too",
     ),
     (
         "inotify",

@@ -59,7 +59,7 @@ pub const FEATURES: &[Feature] = &[
         "System V shared memory",
         Yes(OBJECTS, "system_v_segments"),
         Yes("tests/tests/labs/memory/segments.rs", "private_segments_go_with_their_family"),
-        "migckpt: a segment that is there still keeps what its other users wrote. migrate: refused if it has a key, or users outside of the tree",
+        "migckpt: a segment that is there still keeps what its other users wrote. migrate: refused if it has users outside of the tree, or a key and other users may write to it. The balancer moves no segment with a key",
     ),
     (
         "explicit huge pages (hugetlb): private, shared, memfds, System V segments; of 2 MiB and 1 GiB",

@@ -1,6 +1,6 @@
 //! Rows of the feature table about terminals.
 
-use super::{Feature, INVENTORY, Instead, OUR_REFUSALS, Refused, Same, TERMINAL, TERMINALS, Yes};
+use super::{Feature, Instead, OUR_REFUSALS, Refused, SERVERS, Same, TERMINAL, TERMINALS, Yes};
 
 pub const FEATURES: &[Feature] = &[
     (
@@ -33,31 +33,31 @@ pub const FEATURES: &[Feature] = &[
     (
         "pseudo-terminals with both sides in the tree: modes, size, what waits, packet mode",
         Yes(TERMINALS, "a_pair_with_all_that_waits_in_it"),
-        Refused(INVENTORY, "the master side of a pseudo-terminal"),
-        "under the same number, or not at all",
+        Yes(SERVERS, "a_shell_on_a_terminal_of_the_job_goes_along"),
+        "migckpt: under the same number, or not at all. migrate: both sides stay open at home; not with `-A`",
     ),
     (
         "a session on such a terminal: controlling terminal, foreground group, /dev/tty",
         Yes(TERMINALS, "a_session_with_a_job_in_the_foreground"),
-        Refused(INVENTORY, "the master side of a pseudo-terminal"),
-        "",
+        Yes(SERVERS, "a_shell_on_a_terminal_of_the_job_goes_along"),
+        "migrate: the job goes home to open that `/dev/tty`",
     ),
     (
         "script(1) around a shell with job control",
         Yes(TERMINALS, "a_shell_inside_script"),
-        Refused(INVENTORY, "the master side of a pseudo-terminal"),
+        Instead("the terminal stays open at home"),
         "",
     ),
     (
         "tmux: server, client, shells",
         Yes(TERMINALS, "tmux_with_client_and_shells"),
-        Refused(INVENTORY, "the master side of a pseudo-terminal"),
+        Instead("the terminal stays open at home"),
         "",
     ),
     (
         "a pseudo-terminal that others have too",
         Refused("checkpoint/src/inspect/descriptors/terminals.rs", "which process {pid} ({comm}) has too"),
-        Refused(INVENTORY, "the master side of a pseudo-terminal"),
+        Instead("the terminal stays open at home"),
         "",
     ),
 ];

@@ -80,7 +80,7 @@ fn nobody_at_home_writes_to_a_segment_before_its_contents_are_there() {
 
 const OF_OTHERS: &str = r#"
 at = libc.shmat(0, None, READ_ONLY); wait("0"); libc.shmdt(word(at))
-at = libc.shmat(libc.shmget(0x4d, 4096, 0o1600), None, 0); wait("1"); libc.shmdt(word(at))
+at = libc.shmat(libc.shmget(0x4d, 4096, 0o1666), None, 0); wait("1"); libc.shmdt(word(at))
 at = libc.shmat(libc.shmget(0, 4096, 0o400), None, READ_ONLY); wait("2"); libc.shmdt(word(at))
 libc.shmat(libc.shmget(0, 4096, 0o600), None, 0)
 if os.fork() == 0: os.fork() or wait("3"); os._exit(0)

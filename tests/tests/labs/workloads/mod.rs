@@ -2,6 +2,7 @@
 
 mod actors;
 mod programs;
+mod servers;
 mod soak;
 mod staying;
 mod storm;

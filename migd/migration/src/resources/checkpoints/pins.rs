@@ -189,6 +189,11 @@ impl Pins {
             if described.link.starts_with(b"socket:") {
                 return Err(io::Error::other("it has a connection to another process or machine"));
             }
+            if pin.found.kind() == libc::S_IFCHR && pin.found.device == libc::makedev(5, 2) {
+                return Err(io::Error::other(
+                    "it has a pseudo-terminal of its own, and is saved only at home",
+                ));
+            }
             pins.files.open.insert(handle, described);
             pins.open.insert(handle, pin);
         }

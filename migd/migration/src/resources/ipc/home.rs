@@ -2,11 +2,12 @@
 
 use super::messages::Question;
 use super::queues;
-use super::segments::Segments;
+use super::segments::{Segments, refuse_keys};
 use super::system_v::IpcCall;
 use crate::error::MoveError;
 use crate::job::host_link::HostLink;
 use crate::job::{Job, Place};
+use crate::preflight::Inventories;
 use crate::resources::interface::{Answered, Asked, HomeSide};
 use anyhow::Result;
 use checkpoint::deputy::Deputy;
@@ -20,10 +21,19 @@ use wire::session::{AT_HOME_ONLY, Reply};
 #[derive(Default)]
 pub struct AtHome {
     pub segments: Segments,
+    /// The last order to move has come from a user, and not from the balancer.
+    pub is_asked_for: bool,
 }
 
 impl HomeSide for AtHome {
+    fn prepare(&mut self, _: &Job, found: &Inventories) -> Result<(), MoveError> {
+        if self.is_asked_for { Ok(()) } else { refuse_keys(found.iter().flat_map(|(_, one)| &one.vmas)) }
+    }
+
     fn leave(&mut self, job: &Job, images: &mut [ProcessImage]) -> Result<(), MoveError> {
+        if !self.is_asked_for {
+            refuse_keys(images.iter().flat_map(|image| &image.mm.vmas))?;
+        }
         queues::check_queues(job, images)
     }
 

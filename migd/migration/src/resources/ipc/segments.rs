@@ -11,7 +11,7 @@ use checkpoint::tracee::Tracee;
 use homefs::HomeView;
 use nix::errno::Errno;
 use nix::sys::stat::fstat;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::os::fd::AsFd;
 use wire::session::Reply;
 
@@ -125,6 +125,20 @@ impl Segments {
                     .push(Event::Wanted(format!("another process has attached System V segment {id}")));
             }
         }
+    }
+}
+
+/// Refuses processes with these mappings if one of their segments has a key. Any program of the user's may come to attach such a
+/// segment, and only the user knows that none will.
+pub fn refuse_keys<'a>(vmas: impl Iterator<Item = &'a Vma>) -> Result<(), MoveError> {
+    let ours: BTreeSet<i32> = vmas.filter_map(id_of).collect();
+    let all = if ours.is_empty() { Vec::new() } else { checkpoint::inspect::objects::segments() };
+    match all.iter().find(|segment| ours.contains(&segment.id) && segment.key != libc::IPC_PRIVATE) {
+        Some(segment) => Err(blocked(
+            segment.id,
+            &format!("other programs can find by its key {:#x}: only `migrate` moves it", segment.key),
+        )),
+        None => Ok(()),
     }
 }
 

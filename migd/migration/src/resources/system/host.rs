@@ -2,7 +2,7 @@
 
 use super::adaptation::Adaptation;
 use super::affinity::Affinities;
-use super::messages::Question;
+use super::messages::{OtherTerminals, Question};
 use super::urings;
 use crate::resources::interface::HostSide;
 use crate::stay::Stay;
@@ -23,6 +23,7 @@ use wire::parcel::Parcel;
 pub struct OnHost {
     pub adaptation: Mutex<Adaptation>,
     affinities: Affinities,
+    pub other_terminals: Mutex<OtherTerminals>,
     /// Is set once the sandbox has the file system of [`super::start_times`].
     pub serves_start_times: OnceLock<()>,
 }
@@ -32,6 +33,8 @@ impl HostSide for OnHost {
         if let Some(adaptation) = notice.open().map(Adaptation::to) {
             stay.left_at_home.lock().differences = adaptation.differences();
             *self.adaptation.lock() = adaptation;
+        } else if let Some(sessions) = notice.open() {
+            *self.other_terminals.lock() = sessions;
         }
     }
 

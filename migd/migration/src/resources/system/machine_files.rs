@@ -168,7 +168,11 @@ impl OnHost {
         let (served, over) = match goal_of(&path, call.purpose) {
             Goal::Sandbox | Goal::Link => return Ok(true),
             Goal::Home => return Ok(false),
-            Goal::Terminal => return Ok(!self.adaptation.lock().home.has_nameless_terminal),
+            Goal::Terminal => {
+                let session = Stat::read(caller)?.number(6).map(|session| session as i32);
+                let has_other = session.is_some_and(|it| self.other_terminals.lock().0.contains(&it));
+                return Ok(!has_other && !self.adaptation.lock().home.has_nameless_terminal);
+            }
             Goal::Memory => return Ok(self.adaptation.lock().home.only_tracers_force == only_tracers_force()),
             Goal::IdMap => return Ok(!self.adaptation.lock().home.has_own_users),
             Goal::Device => {

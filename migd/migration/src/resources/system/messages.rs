@@ -5,6 +5,7 @@ use linux::proc::status::Stat;
 use linux::time_namespace::Offsets;
 use machine::core_files::CorePattern;
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeSet;
 use wire::control::TargetNode;
 use wire::parcel::{Message, Traits};
 
@@ -50,6 +51,14 @@ impl HomeMachine {
 
 impl Message for HomeMachine {
     const NAME: &'static str = "machine";
+}
+
+/// The sessions of the guests that have another controlling terminal than their first process. A sandbox has only one `/dev/tty`.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+pub struct OtherTerminals(pub BTreeSet<i32>);
+
+impl Message for OtherTerminals {
+    const NAME: &'static str = "other terminals";
 }
 
 /// A guest's question about home's machine.

@@ -2,9 +2,13 @@
 
 use super::messages::Question;
 use super::requests;
+use crate::error::MoveError;
 use crate::job::{Job, Place};
+use crate::preflight::Inventories;
 use crate::resources::interface::{Answered, Asked, HomeSide};
 use anyhow::Result;
+use api::Blocker;
+use checkpoint::image::{FilesImage, OpenFile, ProcessImage};
 use homefs::HomeView;
 use nix::errno::Errno;
 use std::fs;
@@ -20,9 +24,26 @@ pub struct AtHome {
 }
 
 impl HomeSide for AtHome {
+    fn prepare(&mut self, job: &Job, found: &Inventories) -> Result<(), MoveError> {
+        refuse_masters(job, found.iter().map(|(_, one)| &one.files))
+    }
+
+    fn leave(&mut self, job: &Job, images: &mut [ProcessImage]) -> Result<(), MoveError> {
+        refuse_masters(job, images.iter().map(|image| &image.files))
+    }
+
     fn answer(&mut self, job: &mut Job, asked: &Asked<'_>) -> Option<Answered> {
         Some(reply(job, asked, asked.question.open()?).map(Some))
     }
+}
+
+/// Keeps a job with checkpoints at home while it has the master of a pseudo-terminal: a checkpoint from away would lack the terminal.
+fn refuse_masters<'a>(job: &Job, tables: impl Iterator<Item = &'a FilesImage>) -> Result<(), MoveError> {
+    if job.has_checkpoints() && tables.flat_map(|table| &table.files).any(OpenFile::is_master) {
+        let what = "the master side of a pseudo-terminal, which a job with checkpoints cannot use away";
+        return Err(MoveError::Blocked(vec![Blocker { kind: "fd".into(), what: what.into() }]));
+    }
+    Ok(())
 }
 
 fn reply(job: &mut Job, asked: &Asked<'_>, question: Question) -> Result<Reply, Errno> {

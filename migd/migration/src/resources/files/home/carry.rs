@@ -44,7 +44,8 @@ pub fn files_ahead(job: &Job) -> Option<(FilesImage, Ahead)> {
         }
         FileKind::Tty | FileKind::LocalDevice | FileKind::SignalFd { .. } => true,
         FileKind::Pipe { internal } => {
-            !internal || by_file[index].iter().any(|fd| fd.fd <= libc::STDERR_FILENO)
+            !file.is_signal_driven()
+                && (!internal || by_file[index].iter().any(|fd| fd.fd <= libc::STDERR_FILENO))
         }
         _ => false,
     };
@@ -185,7 +186,7 @@ fn likeness_of(file: &OwnedFd) -> Option<Likeness> {
 
 /// Leaves only those pipes internal that go along: those that may lead from one thread of the subtree to another. A single
 /// end may lead to a process that cannot be seen from here, and anybody may open a FIFO. A pipe of a lone thread to itself
-/// carries little, and keeps its inode by staying.
+/// carries little, and keeps its inode by staying, unless it sends signals.
 pub fn choose_pipes(images: &mut [ProcessImage]) {
     const INTERNAL: FileKind = FileKind::Pipe { internal: true };
     let mut pipes = BTreeMap::<_, (BTreeSet<i32>, BTreeSet<i32>)>::new();
@@ -198,8 +199,12 @@ pub fn choose_pipes(images: &mut [ProcessImage]) {
             ends.insert(file.flags as i32 & libc::O_ACCMODE);
         }
     }
-    pipes.retain(|_, (holders, ends)| {
-        holders.len() > 1 && ends.contains(&libc::O_RDONLY) && ends.contains(&libc::O_WRONLY)
+    let files = images.iter().flat_map(|image| &image.files.files);
+    let signalling: BTreeSet<_> = files.filter(|file| file.is_signal_driven()).map(identity).collect();
+    pipes.retain(|pipe, (holders, ends)| {
+        (holders.len() > 1 || signalling.contains(pipe))
+            && ends.contains(&libc::O_RDONLY)
+            && ends.contains(&libc::O_WRONLY)
     });
     for file in
         images.iter_mut().flat_map(|image| &mut image.files.files).filter(|file| file.kind == INTERNAL)
@@ -264,7 +269,7 @@ fn handle_kind(file: &OpenFile, shared: bool) -> Option<HandleKind> {
         FileKind::Regular { .. } => Some(HandleKind::Regular { shared_position: shared }),
         FileKind::Directory => Some(HandleKind::Directory),
         FileKind::Path { .. } => Some(HandleKind::Place),
-        FileKind::Tty | FileKind::Pipe { .. } => Some(HandleKind::Stream),
+        FileKind::Tty | FileKind::PtyMaster { .. } | FileKind::Pipe { .. } => Some(HandleKind::Stream),
         _ => None,
     }
 }
