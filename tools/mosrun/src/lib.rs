@@ -26,6 +26,7 @@ use std::time::Duration;
 
 mod checkpoints;
 mod detach;
+mod mpi;
 
 /// Exit code if mosrun itself fails.
 const FAILED: u8 = 125;
@@ -81,7 +82,7 @@ pub struct Args {
     /// The job's name; its processes answer to job:NAME
     #[arg(short = 'J', long, value_name = "NAME", value_parser = job_name)]
     job: Option<String>,
-    /// Place each program of the job on the best node as it starts, as for `make -j12`. Parents and short programs run here, even with -j
+    /// Place each program of the job on the best node as it starts, as for `make -j12` or `mpiexec -n 8`. Parents and short programs run here, even with -j
     #[arg(long, conflicts_with_all = ["home", "lock"])]
     spread: bool,
     /// Longest freeze the balancer may cause, such as 500ms
@@ -112,7 +113,7 @@ fn job_name(text: &str) -> Result<String, String> {
 pub fn main() -> ExitCode {
     let mut args: Args = command_line::arguments::parse();
     match args.checkpoints.inspection().and_then(|shown| Ok((shown, args.checkpoints.restoration()?))) {
-        Ok((Some(command), _)) => return fail(None, exec(&command, &[], None)),
+        Ok((Some(command), _)) => return fail(None, exec(&command, &[], Vec::new())),
         Ok((None, command)) => args.command.extend(command),
         Err(error) => return fail(None, (FAILED, error)),
     }
@@ -153,7 +154,9 @@ pub fn main() -> ExitCode {
         Some(job) => job.begin_command(),
         None => linux::stdio::close_again_at_exec(),
     }
-    fail(detached, exec(&args.command, args.checkpoints.secrets(), scratch))
+    let mut added = Vec::from_iter(scratch.map(|folder| ("TMPDIR".into(), folder.into_os_string())));
+    added.extend(mpi::variables().filter(|_| args.spread));
+    fail(detached, exec(&args.command, args.checkpoints.secrets(), added))
 }
 
 /// Tells the user why the command does not run. Returns the exit code.
@@ -236,9 +239,9 @@ fn await_move(client: Client) -> Result<(), ApiError> {
     }
 }
 
-/// Runs the command in place of this program, without these variables, and perhaps with another `$TMPDIR`. Returns an exit code and
+/// Runs the command in place of this program, without the variables `secrets` and with those `added`. Returns an exit code and
 /// the reason if that fails.
-fn exec(command: &[OsString], secrets: &[&str], scratch: Option<std::path::PathBuf>) -> (u8, ApiError) {
+fn exec(command: &[OsString], secrets: &[&str], added: Vec<(OsString, OsString)>) -> (u8, ApiError) {
     let words: Result<Vec<CString>, _> = command.iter().map(|word| CString::new(word.as_bytes())).collect();
     let (Some(name), Ok(words)) = (command.first(), words) else {
         return (
@@ -250,12 +253,12 @@ fn exec(command: &[OsString], secrets: &[&str], scratch: Option<std::path::PathB
     let Err(errno) = if name.is_empty() {
         // execvp(3) would take an empty name for the current directory.
         Err(Errno::ENOENT)
-    } else if secrets.is_empty() && scratch.is_none() {
+    } else if secrets.is_empty() && added.is_empty() {
         nix::unistd::execvp(&words[0], &words)
     } else {
-        let own = scratch.map(|folder| (OsString::from("TMPDIR"), folder.into_os_string()));
-        let dropped = Vec::from_iter(secrets.iter().copied().chain(own.as_ref().map(|_| "TMPDIR")));
-        let kept = std::env::vars_os().filter(|(name, _)| !dropped.iter().any(|one| name == one)).chain(own);
+        let is_dropped =
+            |name: &OsString| secrets.iter().any(|one| name == one) || added.iter().any(|(one, _)| name == one);
+        let kept = std::env::vars_os().filter(|(name, _)| !is_dropped(name)).chain(added.iter().cloned());
         let kept =
             kept.flat_map(|(name, value)| CString::new([name.as_bytes(), b"=", value.as_bytes()].concat()));
         nix::unistd::execvpe(&words[0], &words, &kept.collect::<Vec<_>>())
