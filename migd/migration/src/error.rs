@@ -64,8 +64,10 @@ impl MoveError {
 
     /// Whether the processes have changed after the target had made ready for them.
     pub fn is_restless(&self) -> bool {
-        matches!(self, MoveError::Unsettled)
-            || matches!(self, MoveError::Failed(why) if why.contains(OTHER_RELATIONS))
+        // A host tells its errors in words.
+        let is_sign =
+            |why: &str| why.contains(OTHER_RELATIONS) || why.contains(&MoveError::Unsettled.to_string());
+        matches!(self, MoveError::Unsettled) || matches!(self, MoveError::Failed(why) if is_sign(why))
     }
 
     pub fn why(&self) -> String {

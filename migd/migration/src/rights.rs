@@ -89,7 +89,9 @@ pub fn blockers<'a>(
     let (mut firsts, mut found) = (Vec::<(i32, &CredsImage)>::new(), Vec::new());
     let rest = |creds: &'a CredsImage| {
         let capabilities = (creds.caps.map(|set| set & !HARMLESS), creds.securebits & !KEEP_CAPS);
-        (&creds.groups, capabilities)
+        // A login lists the user's own group among the others, which gives no further right.
+        let others: Vec<_> = creds.groups.iter().filter(|&&group| group != creds.owner().1).collect();
+        (others, capabilities)
     };
     for (pid, creds) in all {
         match firsts.iter().find(|(_, first)| first.owner() == creds.owner()) {
@@ -143,6 +145,7 @@ mod tests {
         assert!(!may_leave(&[&root, &weak_root]) && !may_leave(&[&plain, &strong]));
         assert!(!may_leave(&[&user(5, [4, 4, 4, 7, 4])]));
         assert!(!may_leave(&[&plain, &CredsImage { groups: vec![9], ..plain.clone() }]));
+        assert!(may_leave(&[&plain, &CredsImage { groups: vec![5], ..plain.clone() }]));
         assert!(!may_leave(&[&CredsImage { uids: [5, 5, 0, 5], ..plain }]));
         assert!(!may_leave(&[&user(5, [0, 4, 4, 7, 0])]) && !may_leave(&[&user(0, [0, 7, 0, 7, 0])]));
     }

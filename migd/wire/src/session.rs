@@ -29,7 +29,7 @@ use std::collections::BTreeSet;
 
 /// The version of everything that daemons and shepherds of two nodes say to each other. Each change of a message raises it.
 /// Nodes of different versions refuse each other.
-pub const VERSION: u32 = 66;
+pub const VERSION: u32 = 67;
 
 /// A message from the home shepherd to a host shepherd.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -315,6 +315,8 @@ pub enum StepKind {
         manner: Manner,
         /// PIDs at home of guests whose memory the target has as it was when they came.
         kept: Vec<i32>,
+        /// The target is a host, and may rely on a family that has not changed during the rounds.
+        may_settle: bool,
     },
     /// From the source: more rounds do not help.
     Converged,

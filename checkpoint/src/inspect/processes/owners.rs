@@ -7,6 +7,7 @@ use crate::image::{FileKind, FilesImage, OpenFile, ProcessImage};
 use crate::inspect::{Blocker, Rules};
 use linux::namespaces::{PidNamespace, inner_group, inner_id};
 use linux::proc::status::{Stat, Status};
+use std::collections::BTreeMap;
 
 /// `F_OWNER_TID` (linux/fcntl.h): the file's signals go to a thread.
 pub const OWNER_TID: i32 = 0;
@@ -60,17 +61,14 @@ fn stays_behind(kind: i32, id: i32) -> String {
 /// Gives the owners of files the numbers that the processes know. `pids`: those of the images, as this program knows them.
 pub fn number_inside(pids: &[i32], images: &mut [ProcessImage]) {
     let group_of = |pid: i32| Stat::read(pid).ok()?.number(5).map(|group| group as i32);
-    for (kind, id, _) in
-        images.iter_mut().flat_map(|image| &mut image.files.files).map(|file| &mut file.owner)
-    {
-        let inner = match (*kind, *id) {
-            (_, 0) => None,
-            (OWNER_PGRP, group) => {
-                inner_group(pids.iter().copied().find(|&pid| group_of(pid) == Some(group)).unwrap_or(group))
-            }
-            (_, task) => inner_id(task),
-        };
-        *id = inner.unwrap_or(*id);
+    let inner = |kind: i32, id: i32| match kind {
+        OWNER_PGRP => inner_group(pids.iter().copied().find(|&pid| group_of(pid) == Some(id)).unwrap_or(id)),
+        _ => inner_id(id),
+    };
+    let mut known = BTreeMap::new();
+    let all = images.iter_mut().flat_map(|image| &mut image.files.files).map(|file| &mut file.owner);
+    for (kind, id, _) in all.filter(|(_, id, _)| *id != 0) {
+        *id = *known.entry((*kind, *id)).or_insert_with(|| inner(*kind, *id).unwrap_or(*id));
     }
 }
 

@@ -10,27 +10,32 @@ use linux::file_owner::{F_SETOWN_EX, F_SETSIG};
 
 /// Gives the files that were made anew their owners, and has them send signals again.
 ///
-/// Each process that has a file does so. The owner has the last word, as its descriptor is the one that a signal names.
+/// The first process that has a file does so. Its owner does so again, as the owner's descriptor is the one that a signal names.
 pub(crate) fn arm(tracee: &mut Tracee, image: &ProcessImage) -> Result<(), TraceeError> {
     let is_set = |file: &OpenFile| file.is_signal_driven() || file.owner != (0, 0, 0);
-    for (fd, file) in image.files.numbered().filter(|(_, file)| goes_along(file) && is_set(file)) {
+    let files: Vec<_> = image.files.numbered().filter(|(_, file)| goes_along(file) && is_set(file)).collect();
+    let control =
+        |fd: i32, command: i32, argument: i32| [fd as u64, command as u64, argument as u64, 0, 0, 0];
+    let ask = |&(fd, _): &(i32, _)| Call::may("F_GETOWN", libc::SYS_fcntl, control(fd, libc::F_GETOWN, 0));
+    let owners = tracee.must_all(0, &files.iter().map(ask).collect::<Vec<_>>())?;
+    let mut calls = Vec::new();
+    for ((fd, file), present) in files.into_iter().zip(owners) {
         let (kind, id, signal) = file.owner;
-        let control = |command: i32, argument: u64| [fd as u64, command as u64, argument, 0, 0, 0];
         let is_owner =
             kind != OWNER_PGRP && (id == image.pid || image.threads.iter().any(|thread| thread.tid == id));
-        let mut calls = vec![Call::must("F_SETSIG", libc::SYS_fcntl, control(F_SETSIG, signal as u64))];
-        if is_owner || id != 0 && tracee.syscall(0, libc::SYS_fcntl, control(libc::F_GETOWN, 0))? == 0 {
-            // This fails for an owner that has ended, and for a thread of a later process, which will set itself.
-            let owner = [kind.to_le_bytes(), id.to_le_bytes()].concat();
-            calls.push(Call::may("F_SETOWN_EX", libc::SYS_fcntl, control(F_SETOWN_EX, 0)).input(2, &owner));
+        if present.value != 0 && !is_owner {
+            continue;
         }
+        calls.push(Call::must("F_SETSIG", libc::SYS_fcntl, control(fd, F_SETSIG, signal)));
+        // This fails for an owner that has ended, and for a thread of a later process, which will set itself.
+        let owner = [kind.to_le_bytes(), id.to_le_bytes()].concat();
+        calls.push(Call::may("F_SETOWN_EX", libc::SYS_fcntl, control(fd, F_SETOWN_EX, 0)).input(2, &owner));
         if file.is_signal_driven() {
             calls.extend(is_owner.then(|| switch(Call::must, fd, false)));
             calls.push(switch(Call::must, fd, true));
         }
-        tracee.must_all(0, &calls)?;
     }
-    Ok(())
+    tracee.must_all(0, &calls).map(drop)
 }
 
 /// Silences the files that a deputy still has of its guest's. The close of one end would send the owner of the other a signal.

@@ -270,8 +270,9 @@ impl Host {
         }
         match step.kind {
             StepKind::Prepare => receive::as_target(self, epoch, TargetEvent::Order(Order::Prepare)),
-            StepKind::PreCopy { manner, kept } if !self.guests.known.is_empty() => {
+            StepKind::PreCopy { manner, kept, may_settle } if !self.guests.known.is_empty() => {
                 (self.departing.manner, self.departing.known) = (manner, kept);
+                self.departing.may_settle = may_settle;
                 self.departing.stop_series();
                 self.guests.take_stat_cache();
                 send::as_source(self, epoch, SourceEvent::Order(Order::PreCopy))

@@ -19,7 +19,7 @@ use linux::proc::status::CredsImage;
 use linux::rights::Rights;
 use linux::wait;
 use nix::errno::Errno;
-use nix::fcntl::OFlag;
+use nix::fcntl::{FcntlArg, OFlag, fcntl};
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use nix::sys::prctl::set_pdeathsig;
 use nix::sys::signal::{SigSet, SigmaskHow, Signal, sigprocmask};
@@ -35,6 +35,9 @@ use wire::sandbox::{ProcessIds, SandboxEvent, Setup};
 
 /// How many changes of state are taken in one go, so that commands are not kept waiting.
 const REAP_BATCH: usize = 256;
+
+/// The descriptors for which PID 1 makes room before guests come.
+const TABLE_SIZE: i32 = 4096;
 
 /// Runs guest-init, and PID 1. Standard input is the shepherd's socket, standard output is `/dev/fuse`. Must
 /// be called while the process has one thread.
@@ -138,6 +141,9 @@ impl<'a> Init<'a> {
     fn start(socket: &'a UnixStream, setup: Setup, numbering: Numbering) -> Result<Init<'a>> {
         nix::sys::stat::umask(nix::sys::stat::Mode::empty());
         files::raise_limit()?;
+        // A table of descriptors that grows beside a second thread waits for an RCU grace period, 10 ms of a freeze
+        // (`expand_fdtable`, fs/file.c). If the limit is lower, the table stays small.
+        let _ = fcntl(socket, FcntlArg::F_DUPFD_CLOEXEC(TABLE_SIZE - 1)).and_then(nix::unistd::close);
         let set = SigSet::from(Signal::SIGCHLD);
         sigprocmask(SigmaskHow::SIG_BLOCK, Some(&set), None).context("cannot block SIGCHLD")?;
         let children = SignalFd::with_flags(&set, SfdFlags::SFD_CLOEXEC | SfdFlags::SFD_NONBLOCK)

@@ -36,15 +36,18 @@ sort -u a b c
 #[test]
 fn a_family_that_changes_just_before_its_freeze_moves_all_the_same() {
     const PROGRAM: &str = include_str!("../../../programs/processes/trees/changes.py");
-    let lab = still_lab!(2);
+    let lab = still_lab!(3);
     let second_attempts = || lab.log("node1").matches("just before the freeze").count();
     for kind in ["walks", "forks"] {
         let running = start(&lab, kind, &format!("python3 script {kind}"), PROGRAM, 3);
-        let before = second_attempts();
-        wait_until("a second attempt", || {
-            lab.migrate_along(kind, ["node2", "home"]);
-            second_attempts() > before
-        });
+        for from in ["home", "node3"] {
+            lab.migrate(kind, from);
+            let before = second_attempts();
+            wait_until("a second attempt", || {
+                lab.migrate_along(kind, ["node2", from]);
+                second_attempts() > before
+            });
+        }
         lab.put(&format!("jobs/{kind}"), b"");
         assert_eq!(running.end().ok(), "right\n");
     }
@@ -63,9 +66,9 @@ for place in itertools.cycle(['/srv', '/srv/jobs']):
 for child in children: os.kill(child, 9)
 print('right')
 ";
-    let lab = still_lab!(2);
+    let lab = still_lab!(3);
     let running = start(&lab, "runs", "python3 script", PROGRAM, 3);
-    lab.migrate_along("runs", ["node2", "home"].repeat(20));
+    lab.migrate_along("runs", ["node2", "node3", "home"].repeat(14));
     lab.sh("node1", "touch /srv/jobs/end").ok();
     assert_eq!(running.end().ok(), "right\n");
 }

@@ -452,7 +452,9 @@ fn settle(
     let (memory, out) = leaving.parts()?;
     let stays = |one: &Candidate| home.job.view.as_ref().is_some_and(|view| view.works_where_shown(one.pid));
     match memory.may_settle().then(|| Candidate::all_at_home(home.job.top.pid)).flatten() {
-        Some(now) if now.iter().all(stays) => memory.settle(out, &now, attend).map_err(MoveError::failed),
+        Some(now) if now.iter().all(stays) => {
+            memory.settle(out, &now, true, attend).map_err(MoveError::failed)
+        }
         _ => Ok(()),
     }
 }

@@ -43,6 +43,7 @@ pub fn move_over(
         target: &target,
         relay: Relay::default(),
         hold: None,
+        is_restless: params.is_restless,
     };
     let outcome = phases::run_move(home, &mut over);
     let Over { move_state, relay, hold, .. } = over;
@@ -109,6 +110,8 @@ struct Over<'a> {
     target: &'a HostLink,
     relay: Relay,
     hold: Option<HandleHold>,
+    /// See [`MoveParams::is_restless`].
+    is_restless: bool,
 }
 
 impl Over<'_> {
@@ -159,7 +162,11 @@ impl Phases for Over<'_> {
             self.move_state.explain(error);
             return vec![HomeEvent::TargetFailed];
         }
-        let step = StepKind::PreCopy { manner: self.move_state.manner, kept: Vec::new() };
+        let step = StepKind::PreCopy {
+            manner: self.move_state.manner,
+            kept: Vec::new(),
+            may_settle: !self.is_restless,
+        };
         self.move_state.tell_source(home, self.source, step)
     }
 

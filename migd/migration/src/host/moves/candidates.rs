@@ -5,6 +5,7 @@
 use crate::host::Host;
 use crate::stay::guests::Guest;
 use crate::transfer::source::candidates::Candidate;
+use checkpoint::inspect::tree;
 use machine::process;
 use std::io;
 use std::time::{Duration, Instant};
@@ -45,6 +46,25 @@ pub fn candidates(host: &Host) -> Vec<Candidate> {
     let orphans = all.iter().filter(|one| one.parent.is_none() && comes_later(one.ids.sid));
     let orphans: Vec<i32> = orphans.map(|one| one.pid).collect();
     if orphans.is_empty() { all } else { candidates_but(host, &orphans) }
+}
+
+/// Like [`candidates`]. `None`: the next host has to make further tasks in the freeze, or other filters than it would make ahead.
+pub fn all_candidates(host: &Host) -> Option<Vec<Candidate>> {
+    let (all, root) = (candidates(host), host.guests.welcome.as_ref()?.setup.root.pid);
+    let top = all.first().filter(|top| top.ids.pid == root && !host.guests.has_confined)?;
+    let is_complete = [host.guests.known.len(), tree::descendants(top.pid).len()] == [all.len(); 2];
+    (is_complete
+        && all[1..].iter().all(|one| one.parent.is_some())
+        && host.guests.local_children().is_empty())
+    .then_some(all)
+}
+
+/// The path and the inode number of a working directory.
+pub type Directory = (Vec<u8>, u64);
+
+pub fn directory_of(pid: i32) -> Option<Directory> {
+    let found = linux::file_identity::of(format!("/proc/{pid}/cwd").as_ref()).ok()?;
+    Some((linux::proc::link(pid, "cwd").ok()?, found.ino))
 }
 
 fn candidates_but(host: &Host, left_out: &[i32]) -> Vec<Candidate> {

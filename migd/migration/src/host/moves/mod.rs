@@ -56,6 +56,10 @@ pub struct Departing {
     pub manner: Manner,
     /// PIDs at home of guests whose memory the next target has as it was when they came here.
     pub known: Vec<i32>,
+    /// See [`wire::session::StepKind::PreCopy`].
+    pub may_settle: bool,
+    /// The working directories that the next host has entered for the guests, by their PIDs on this node.
+    directories: HashMap<i32, candidates::Directory>,
     /// The appearances that home knew when the memory began to be sent on.
     named: HashMap<i32, KnownAppearance>,
     /// The guests, since then.

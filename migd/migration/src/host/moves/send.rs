@@ -5,6 +5,7 @@ use crate::error::MoveError;
 use crate::host::listen::NoStep;
 use crate::host::{Host, Next, STEP_LIMIT, hooks};
 use crate::transfer::commit::{Order, SourceAction, SourceEvent};
+use crate::transfer::source::candidates::Candidate;
 use crate::transfer::source::precopy::Followable;
 use crate::transfer::source::{Leaving, SourceNode};
 use anyhow::Context;
@@ -27,6 +28,7 @@ use std::time::{Duration, Instant};
 use wire::link::{ImageWriter, MAX_FRAME};
 use wire::page_streams::TlsStream;
 use wire::page_streams::outbound::{Outbound, Pace};
+use wire::rounds::{self, FilesAhead};
 use wire::session::{SendFigures, StepKind};
 
 /// Runs the source's state machine of [`crate::transfer::commit`] from this event on.
@@ -217,12 +219,21 @@ fn pre_copy(host: &mut Host, epoch: u64) -> Result<(), MoveError> {
     let mut leaving = Leaving::begin(epoch, out, &candidates, host.departing.manner, known.collect());
     host.stay.thawed();
     leaving.parts()?.0.follow_files(host.origin.objects.names_at_home());
-    let sent = if leaving.goes_ahead() { send_rounds(host, &mut leaving) } else { Ok(()) };
+    host.departing.directories.clear();
+    let sent = if leaving.goes_ahead() { send_rounds(host, &mut leaving, &candidates) } else { Ok(()) };
     host.departing.leaving = Some(leaving);
     sent
 }
 
-fn send_rounds(host: &mut Host, leaving: &mut Leaving) -> Result<(), MoveError> {
+fn send_rounds(host: &mut Host, leaving: &mut Leaving, all: &[Candidate]) -> Result<(), MoveError> {
+    for &Candidate { pid, ids, .. } in all.iter().filter(|_| host.departing.may_settle) {
+        if let Some(program) =
+            linux::proc::link(pid, "exe").ok().filter(|name| !name.ends_with(b" (deleted)"))
+        {
+            let ahead = FilesAhead { pid: ids.pid, files: Default::default(), program };
+            rounds::files(leaving.parts()?.1, &ahead).map_err(MoveError::failed)?;
+        }
+    }
     let page_streams = host.stay.home.page_streams.outbound(leaving.epoch);
     let page_streams = page_streams.and_then(|page_streams| {
         Outbound::start(page_streams, Pace::new(host.departing.manner.bytes_per_sec))
@@ -232,7 +243,31 @@ fn send_rounds(host: &mut Host, leaving: &mut Leaving) -> Result<(), MoveError> 
     let files = host.stay.handles.look(host.guests.known.iter().map(|guest| guest.pid));
     leaving.send_ahead(page_streams, &mut || host.attend_while_copying())?;
     let looked = host.attend_until_closed(&files);
-    looked.map_err(|error| MoveError::while_("looking at the guest's files", error))
+    looked.map_err(|error| MoveError::while_("looking at the guest's files", error))?;
+    if host.departing.may_settle { settle(host, leaving) } else { Ok(()) }
+}
+
+/// Lets the next host make ready for a family that has stayed as it was announced.
+fn settle(host: &mut Host, leaving: &mut Leaving) -> Result<(), MoveError> {
+    let (memory, out) = leaving.parts()?;
+    let Some((now, view)) =
+        memory.may_settle().then(|| candidates::all_candidates(host)).flatten().zip(host.stay.view.get())
+    else {
+        return Ok(());
+    };
+    let tell = |one: &Candidate| {
+        let directory = candidates::directory_of(one.pid).filter(|_| works_at_home(host, one.pid))?;
+        view.tell_directory(one.ids.pid, one.pid).ok().map(|()| (one.pid, directory))
+    };
+    let Some(directories) = now.iter().map(tell).collect() else { return Ok(()) };
+    host.departing.directories = directories;
+    memory.settle(out, &now, false, &mut || host.attend_while_copying()).map_err(MoveError::failed)
+}
+
+/// Whether the working directory of a guest is in no shared folder, where the next host would find it by its name.
+fn works_at_home(host: &Host, pid: i32) -> bool {
+    let folders = host.shared.resources.folders.used();
+    folders.zip(linux::proc::link(pid, "cwd").ok()).is_none_or(|(all, path)| all.of(&path).is_none())
 }
 
 fn freeze_and_send(host: &mut Host, epoch: u64) -> Result<SendFigures, MoveError> {
@@ -343,17 +378,27 @@ impl SourceNode for FromHost<'_> {
         Ok(())
     }
 
+    fn relations(&self) -> Option<Vec<Candidate>> {
+        // A single process is made as quickly in the freeze.
+        let is_of_use = !self.goes_home() && self.host.guests.known.len() > 1;
+        is_of_use.then(|| candidates::all_candidates(self.host))?
+    }
+
+    fn work_where_shown(&self, pids: &[i32]) -> bool {
+        let told = &self.host.departing.directories;
+        pids.iter().all(|pid| {
+            told.get(pid).is_some_and(|told| candidates::directory_of(*pid).as_ref() == Some(told))
+        })
+    }
+
     fn tell_directories(&self, tree: &FrozenTree) -> Result<(), MoveError> {
         let view = self.view()?;
         // The directory itself is told, whatever has become of its name.
-        let folders = self.host.shared.resources.folders.used();
-        let is_homes = |pid| {
-            folders.zip(linux::proc::link(pid, "cwd").ok()).is_none_or(|(all, path)| all.of(&path).is_none())
-        };
-        let told = tree.tracees().filter(|tracee| is_homes(tracee.pid())).try_for_each(|tracee| {
-            let inside = Status::read(tracee.process())?.inner_id().ok_or(io::ErrorKind::InvalidData)?;
-            view.tell_directory(inside, tracee.pid())
-        });
+        let told =
+            tree.tracees().filter(|tracee| works_at_home(self.host, tracee.pid())).try_for_each(|tracee| {
+                let inside = Status::read(tracee.process())?.inner_id().ok_or(io::ErrorKind::InvalidData)?;
+                view.tell_directory(inside, tracee.pid())
+            });
         told.map_err(|error| MoveError::while_("telling its working directory", error))
     }
 

@@ -226,17 +226,18 @@ impl PreCopy {
     }
 
     /// Has the target do now what it would do in the freeze, if no process has come or gone during the rounds. The target
-    /// cannot take that back, so the move fails if one does before the freeze.
+    /// cannot take that back, so the move fails if one does before the freeze. `stays`: as in [`PreCopy::tell_frozen`].
     pub fn settle(
         &mut self,
         out: &mut ImageWriter,
         now: &[Candidate],
+        stays: bool,
         attend: &mut dyn FnMut() -> io::Result<()>,
     ) -> Result<(), SourceError> {
         if !self.is_known(now) {
             return Ok(());
         }
-        rounds::as_announced(out, true)?;
+        rounds::as_announced(out, stays)?;
         self.is_settled = true;
         let pulse = out.pulse();
         let mut attend = || pulse.beat().and_then(|()| attend());

@@ -205,7 +205,7 @@ impl Phases for MoveHome {
                 self.offer_backlog(home);
                 // A link that is lost shows in the next step.
                 let _ = self.host.tell(&ToHost::TakesDescriptors(self.move_state.epoch));
-                let step = StepKind::PreCopy { manner: self.move_state.manner, kept };
+                let step = StepKind::PreCopy { manner: self.move_state.manner, kept, may_settle: false };
                 self.move_state.tell_source(home, &self.host, step)
             }
             Err(error) => {

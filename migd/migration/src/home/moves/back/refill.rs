@@ -21,7 +21,7 @@ use checkpoint::restore::objects::Objects;
 use checkpoint::restore::pipes::Pipes;
 use checkpoint::restore::prefill::Prefill;
 use checkpoint::restore::{self, MovingSockets, RebuildOptions, RestoreError, reports};
-use checkpoint::tracee::Tracee;
+use checkpoint::tracee::{Call, Tracee};
 use linux::rlimit::{self, Lifted};
 use std::collections::{BTreeMap, BTreeSet};
 use std::os::fd::OwnedFd;
@@ -137,9 +137,9 @@ impl MoveHome {
             reports::forget_continued(tracee, images).map_err(MoveError::failed)?;
             // The old sockets have the addresses that the new ones are to have. A file that was locked may be open under the
             // number of one.
-            for fd in home::old_sockets(image).filter(|fd| !carried.fds.contains_key(fd)) {
-                tracee.syscall(0, libc::SYS_close, [fd as u64, 0, 0, 0, 0, 0])?;
-            }
+            let old = home::old_sockets(image).filter(|fd| !carried.fds.contains_key(fd));
+            let close = |fd: i32| Call::may("closing a socket", libc::SYS_close, [fd as u64, 0, 0, 0, 0, 0]);
+            tracee.must_all(0, &old.map(close).collect::<Vec<_>>())?;
         }
         let objects =
             receive_objects(stream, &self.memory.pages.inbound.intake, &mut |image| self.objects.give(image));

@@ -4,7 +4,7 @@
 //! the sandbox, and get their programs and filters. Both nodes work at the same time, which shortens the freeze.
 //!
 //! A task at the target keeps its own program until the freeze, as it may have to make children that were forked meanwhile.
-//! Giving that up, and getting its program and its filter, takes 2 to 3 ms a task. On the way out from home, a family of
+//! Giving that up, and getting its program and its filter, takes 2 to 3 ms a task. On the way to a host, a family of
 //! three or more has this done before the freeze if no process came or went during the rounds. If one does in the last
 //! milliseconds, the family is thawed at once, and the daemon begins the move anew without relying on it.
 
