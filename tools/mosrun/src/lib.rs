@@ -256,8 +256,9 @@ fn exec(command: &[OsString], secrets: &[&str], added: Vec<(OsString, OsString)>
     } else if secrets.is_empty() && added.is_empty() {
         nix::unistd::execvp(&words[0], &words)
     } else {
-        let is_dropped =
-            |name: &OsString| secrets.iter().any(|one| name == one) || added.iter().any(|(one, _)| name == one);
+        let is_dropped = |name: &OsString| {
+            secrets.iter().any(|one| name == one) || added.iter().any(|(one, _)| name == one)
+        };
         let kept = std::env::vars_os().filter(|(name, _)| !is_dropped(name)).chain(added.iter().cloned());
         let kept =
             kept.flat_map(|(name, value)| CString::new([name.as_bytes(), b"=", value.as_bytes()].concat()));

@@ -1,0 +1,172 @@
+//! MPI as Debian ships it. For a long run, in which ranks of HPC Challenge and of mpi4py are moved at random:
+//!
+//! ```sh
+//! MPI_MOVES=100 MPI_SEED=7 cargo test --release -p systest --test labs mpi::moved_at_random -- --nocapture
+//! ```
+
+use crate::steps::{as_user, node_of};
+use rand::SeedableRng;
+use rand::rngs::SmallRng;
+use rand::seq::IndexedRandom;
+use std::collections::BTreeSet;
+use std::path::Path;
+use systest::lab::{Lab, Running, wait_for, wait_until};
+use systest::setting;
+
+const NODES: [&str; 3] = ["node1", "node2", "node3"];
+
+/// A lab with the programs, unless one of these files is missing.
+macro_rules! lab_with {
+    ($($path:literal),*) => {{
+        if let Some(path) = [$($path),*].iter().find(|path| !Path::new(path).exists()) {
+            return skips::skip_this(&format!("there is no {path}; tests/setup installs it"));
+        }
+        let lab = still_lab!(3);
+        lab.put("jobs/ring.c", include_str!("../../../programs/workloads/mpi/ring.c"));
+        lab.put("jobs/exchange.py", include_str!("../../../programs/workloads/mpi/exchange.py"));
+        lab.put("jobs/hpcc.sh", include_str!("../../../programs/workloads/mpi/hpcc.sh"));
+        lab
+    }};
+}
+
+/// Starts the job `mpi` of an ordinary user. `command` follows the options of `mosrun`.
+fn start(lab: &Lab, command: &str) -> Running {
+    lab.start_job(
+        "mpi",
+        &format!("cd /srv/jobs && HOME=/srv/jobs {} mosrun -J mpi {command} >said", as_user(lab)),
+    )
+}
+
+/// Builds and starts `ring.c` with one of the two libraries.
+fn start_ring(lab: &Lab, library: &str, options: &str, ranks: usize) -> (Running, Vec<i64>) {
+    lab.sh("node1", &format!("cd /srv/jobs && mpicc.{library} -o ring ring.c")).ok();
+    let job = start(lab, &format!("{options} mpiexec.{library} -n {ranks} ./ring"));
+    (job, await_ranks(lab, ranks))
+}
+
+/// The PIDs of the ranks, once these have talked to each other.
+fn await_ranks(lab: &Lab, count: usize) -> Vec<i64> {
+    let pid = |rank| {
+        let text = std::fs::read_to_string(lab.srv("node1", &format!("jobs/rank{rank}"))).ok()?;
+        text.strip_suffix('\n')?.parse().ok().filter(|&pid| node_of(lab, pid).is_some())
+    };
+    (0..count).map(|rank| wait_for("a rank", || pid(rank))).collect()
+}
+
+fn places(lab: &Lab, ranks: &[i64]) -> Vec<String> {
+    ranks.iter().map(|&pid| node_of(lab, pid).expect("it runs")).collect()
+}
+
+fn finish(lab: &Lab, job: Running) {
+    lab.put("jobs/end", "");
+    job.end().ok();
+    assert_eq!(lab.read("jobs/said"), "right\n");
+}
+
+fn moves_whole(lab: &Lab, library: &str) {
+    let (job, ranks) = start_ring(lab, library, "env OMPI_MCA_rmaps_base_oversubscribe=1", 2);
+    for to in ["node2", "node3", "node1", "node2"] {
+        lab.migrate("mpi", to);
+        assert_eq!(places(lab, &ranks), [to; 2]);
+    }
+    finish(lab, job);
+}
+
+#[test]
+fn a_job_of_open_mpi_moves_whole() {
+    moves_whole(&lab_with!("/usr/bin/mpicc.openmpi"), "openmpi");
+}
+
+fn one_rank_moves(lab: &Lab, library: &str) -> Running {
+    let (job, ranks) = start_ring(lab, library, "--spread", 2);
+    for (rank, to) in [(0, "node1"), (1, "node2"), (1, "node3"), (0, "node2"), (1, "node1"), (1, "node3")] {
+        lab.sh("node1", &format!("migrate {} {to}", ranks[rank])).ok();
+        assert_eq!(node_of(lab, ranks[rank]).expect("it runs"), to);
+    }
+    assert_eq!(places(lab, &ranks), ["node2", "node3"]);
+    lab.sh("node3", "mosctl evacuate node3").ok();
+    assert_ne!(places(lab, &ranks)[1], "node3");
+    job
+}
+
+#[test]
+fn ranks_of_open_mpi_move_one_by_one() {
+    let lab = lab_with!("/usr/bin/mpicc.openmpi");
+    finish(&lab, one_rank_moves(&lab, "openmpi"));
+}
+
+#[test]
+fn ranks_of_mpich_move_one_by_one() {
+    let lab = lab_with!("/usr/bin/mpicc.mpich");
+    let _job = one_rank_moves(&lab, "mpich");
+    // Over TCP, MPICH before 4.2 may never return from `MPI_Finalize`, moved or not.
+    lab.put("jobs/end", "");
+    lab.await_text("jobs/said", "right");
+}
+
+#[test]
+fn ranks_are_placed_at_their_start() {
+    let lab = lab_with!("/usr/bin/mpicc.openmpi");
+    lab.set("balance=on");
+    let (job, ranks) = start_ring(&lab, "openmpi", "--spread", 6);
+    wait_until("ranks on all nodes", || BTreeSet::from_iter(places(&lab, &ranks)).len() == NODES.len());
+    finish(&lab, job);
+}
+
+#[test]
+fn ranks_of_the_queue_stay_within_their_reservation() {
+    let lab = lab_with!("/usr/bin/mpicc.openmpi");
+    let submit = "mosq submit -m 1G -o said mosrun --spread mpiexec.openmpi -n 2 ./ring";
+    lab.sh("node1", "cd /srv/jobs && mpicc.openmpi -o ring ring.c").ok();
+    lab.until("node1", &format!("cd /srv/jobs && HOME=/srv/jobs {} {submit}", as_user(&lab)));
+    let ranks = await_ranks(&lab, 2);
+    lab.sh("node1", &format!("migrate {} node2", ranks[1])).fails(4, "a limit that the queue has set");
+    lab.put("jobs/end", "");
+    lab.sh("node1", "mosq wait 1").ok();
+    assert_eq!(lab.read("jobs/said"), "right\n");
+}
+
+#[test]
+fn the_values_of_the_user_win() {
+    let lab = still_lab!(1);
+    let said = lab.sh(
+        "node1",
+        "UCX_TLS=rc mosrun --spread printenv UCX_TLS OMPI_MCA_btl; mosrun printenv OMPI_MCA_btl",
+    );
+    assert_eq!(said.stdout, "rc\ntcp,self\n");
+}
+
+/// Moves the processes of the job that run this command, and wants the job to find all its results right.
+fn move_ranks(lab: &Lab, mut job: Running, command: &str) {
+    let mut dice = SmallRng::seed_from_u64(setting("MPI_SEED", 1));
+    for _ in 0..setting("MPI_MOVES", 6) {
+        wait_for("a move of a rank", || {
+            if !job.runs() {
+                return Some(());
+            }
+            let mut ranks = lab.processes("node1");
+            ranks.retain(|process| process["command"].as_str().is_some_and(|it| it.starts_with(command)));
+            let rank = ranks.choose(&mut dice)?;
+            let to = NODES.choose(&mut dice).filter(|&&to| rank["node"] != to)?;
+            // The rank may end just now, or be on its way.
+            let moved = lab.sh("node1", &format!("migrate {} {to}", rank["pid"]));
+            println!("{}{}", moved.stdout, moved.stderr);
+            moved.stdout.contains("frozen").then_some(())
+        });
+    }
+    finish(lab, job);
+}
+
+#[test]
+fn moved_at_random_hpcc_passes_its_checks() {
+    let lab = lab_with!("/usr/bin/hpcc", "/usr/share/doc/hpcc/examples/_hpccinf.txt");
+    move_ranks(&lab, start(&lab, "--spread sh hpcc.sh"), "hpcc");
+}
+
+#[test]
+fn moved_at_random_mpi4py_passes_its_checks() {
+    let lab = lab_with!("/usr/lib/python3/dist-packages/mpi4py");
+    let job = start(&lab, "--spread mpiexec.openmpi -n 3 /usr/bin/python3 exchange.py");
+    await_ranks(&lab, 3);
+    move_ranks(&lab, job, "/usr/bin/python3");
+}
