@@ -3,12 +3,13 @@
 //! The copies of a checkpoint lie in a folder beside its manifest, each under the hash of its file's path. A copy is a reflink
 //! where the file system has them. Elsewhere only small files are copied, as their processes stand meanwhile.
 
+use super::scratch::tree::filled;
 use crate::image::marks::FileMark;
-use crate::inspect::marks::open_quietly;
+use crate::inspect::marks::{is_shared_memory, open_quietly};
 use linux::file_lock::others_have;
 use std::ffi::OsStr;
 use std::fs::{self, File};
-use std::io;
+use std::io::{self, Read, Seek, SeekFrom};
 use std::os::fd::AsFd;
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
@@ -19,6 +20,8 @@ use std::time::{SystemTime, UNIX_EPOCH};
 const DRAFT: &str = ".files";
 /// Most bytes of one checkpoint that are copied without reflinks.
 const BUDGET: u64 = 4 << 20;
+/// The same for POSIX shared memory, which holds a part of the processes' state, such as the messages between ranks of MPI.
+const MEMORY_BUDGET: u64 = 256 << 20;
 
 /// The copies of one checkpoint.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -42,9 +45,9 @@ impl Copies {
     /// Copies files that nobody writes meanwhile. Returns the paths of those that have got reflinks. A file that cannot be
     /// copied is left out: a restore names it if it has changed.
     pub fn take<'a>(&self, files: impl Iterator<Item = &'a FileMark>) -> Vec<Vec<u8>> {
-        let mut budget = BUDGET;
+        let mut budgets = [BUDGET, MEMORY_BUDGET];
         let is_shared = |mark: &&FileMark| {
-            let copied = self.copy(mark, &mut budget);
+            let copied = self.copy(mark, &mut budgets[usize::from(is_shared_memory(mark))]);
             copied.inspect_err(|_| drop(fs::remove_file(self.place(&mark.path)))).unwrap_or(false)
         };
         files.filter(is_shared).map(|mark| mark.path.clone()).collect()
@@ -62,8 +65,14 @@ impl Copies {
         if rustix::fs::ioctl_ficlone(&copy, &original).is_ok() {
             return Ok(true);
         }
-        *budget = budget.checked_sub(found.len()).ok_or(io::ErrorKind::FileTooLarge)?;
-        io::copy(&mut io::Read::take(&mut original, found.len()), &mut copy).map(|_| false)
+        let ranges = filled(&original, &found)?;
+        let bytes = ranges.iter().map(|(start, end)| end - start).sum();
+        *budget = budget.checked_sub(bytes).ok_or(io::ErrorKind::FileTooLarge)?;
+        for (start, end) in ranges {
+            original.seek(SeekFrom::Start(start)).and(copy.seek(SeekFrom::Start(start)))?;
+            io::copy(&mut (&mut original).take(end - start), &mut copy)?;
+        }
+        copy.set_len(found.len()).map(|()| false)
     }
 
     /// Puts the copies on the disk, as those of another checkpoint.

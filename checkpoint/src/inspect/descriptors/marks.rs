@@ -179,6 +179,22 @@ pub fn compare(mark: &FileMark) -> Change {
     }
 }
 
+/// Like [`compare`], for a file that is written through memory. Only the first store to a page changes the file's times, and in
+/// shared memory no write-back makes a later store the first again.
+pub fn compare_mapped(mark: &FileMark) -> Change {
+    let is_as_it_was = |file: File| mark.samples.iter().all(|part| has_part(&file, part));
+    match compare(mark) {
+        Change::None if !open_quietly(&mark.path).is_ok_and(is_as_it_was) => Change::Other,
+        Change::None if !mark.is_known && is_shared_memory(mark) => Change::Rewritten,
+        change => change,
+    }
+}
+
+/// Whether a file is one of shm_open(3).
+pub fn is_shared_memory(mark: &FileMark) -> bool {
+    mark.path.starts_with(b"/dev/shm/")
+}
+
 fn has_part(file: &File, part: &Sample) -> bool {
     let length = part.length as usize;
     if length as u64 > WHOLE {
@@ -192,6 +208,21 @@ fn has_part(file: &File, part: &Sample) -> bool {
 mod tests {
     use super::*;
     use std::os::unix::fs::FileExt;
+
+    #[test]
+    fn stores_that_leave_the_times_alone_are_found_or_suspected() {
+        let Ok(dir) = tempfile::tempdir_in("/dev/shm") else { return skips::skip_this("no /dev/shm") };
+        let path = dir.path().join("f");
+        for (size, untouched) in [(100_000, Change::None), (3_000_000, Change::Rewritten)] {
+            fs::write(&path, vec![0; size]).expect("writes");
+            let mark = take(path.as_os_str().as_bytes(), None, &mut (1 << 20)).expect("a file");
+            assert_eq!(compare_mapped(&mark), untouched);
+            let file = File::options().write(true).open(&path).expect("opens");
+            let before = file.metadata().and_then(|found| found.modified()).expect("a time");
+            file.write_all_at(b"!", 9).and_then(|()| file.set_modified(before)).expect("writes");
+            assert_eq!((compare(&mark), compare_mapped(&mark)), (Change::None, Change::Other));
+        }
+    }
 
     #[test]
     fn what_has_become_of_a_file() {

@@ -10,7 +10,7 @@
 use super::Standalone;
 use crate::image::marks::{FileMark, SpareFile};
 use crate::image::{Backing, FileKind, ProcessImage};
-use crate::inspect::marks::{Change, compare};
+use crate::inspect::marks::{Change, compare, compare_mapped};
 use crate::restore::RestoreError;
 use crate::restore::cleanup::{Cleanup, Created};
 use crate::series::copies::{self, Copies};
@@ -196,11 +196,11 @@ impl Changes {
         how: Standalone,
         went_on: bool,
     ) -> Result<(), RestoreError> {
-        let change = compare(mark);
         let name = String::from_utf8_lossy(&mark.path);
         let is_output = used.writes || used.appends || used.shares;
         // Such a file is to be exactly as at the checkpoint. An image of a process that has ended leaves its outputs to others.
         let is_set_back = went_on && how.truncate_outputs && !how.changed_files;
+        let change = if used.shares && is_set_back { compare_mapped(mark) } else { compare(mark) };
         let refuse = |what: &str| {
             let does = if is_output { "writes" } else { "reads" };
             Err(RestoreError::Changed {

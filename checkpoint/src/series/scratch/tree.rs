@@ -110,7 +110,7 @@ fn copy_exactly(from: &mut impl Read, to: &mut impl Write, length: u64) -> io::R
 }
 
 /// The ranges of a file that are no holes.
-fn filled(file: &File, found: &Metadata) -> io::Result<Vec<(u64, u64)>> {
+pub(crate) fn filled(file: &File, found: &Metadata) -> io::Result<Vec<(u64, u64)>> {
     let (mut ranges, mut at) = (Vec::new(), 0);
     while at < found.len() {
         let start = match lseek(file, at as i64, Whence::SeekData) {

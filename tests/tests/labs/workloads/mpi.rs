@@ -77,6 +77,41 @@ fn a_job_of_open_mpi_moves_whole() {
     moves_whole(&lab_with!("/usr/bin/mpicc.openmpi"), "openmpi");
 }
 
+/// The messages between the ranks lie in shared memory, which has changed since the checkpoint.
+fn goes_on_from_a_checkpoint(lab: &Lab, library: &str) {
+    let (job, _) =
+        start_ring(lab, library, "-A 1h -C /srv/jobs/saved env OMPI_MCA_rmaps_base_oversubscribe=1", 2);
+    let segments = "cat /dev/shm/vader* | cksum";
+    lab.until("node1", "mosctl checkpoint job:mpi");
+    lab.sh("node1", "migrate job:mpi node2").fails(4, "why:");
+    let then = lab.sh("node1", segments).stdout;
+    wait_until("further messages", || library != "openmpi" || lab.sh("node1", segments).stdout != then);
+    lab.sh("node1", "mosctl kill -s KILL job:mpi").ok();
+    job.end();
+    lab.await_gone(&["node1"], "ring");
+    lab.put("jobs/end", "");
+    // Only root gets the numbers of System V segments, and the ports of connections that have just ended.
+    let restored = lab.sh("node1", "cd /srv/jobs && mosrun -R saved");
+    let files = if library == "openmpi" { 2 } else { 0 };
+    assert_eq!(
+        (restored.status, restored.stderr.matches("vader_segment").count()),
+        (0, files),
+        "{}",
+        restored.stderr
+    );
+    assert_eq!(lab.read("jobs/said"), "right\n");
+}
+
+#[test]
+fn a_job_of_open_mpi_goes_on_from_a_checkpoint() {
+    goes_on_from_a_checkpoint(&lab_with!("/usr/bin/mpicc.openmpi"), "openmpi");
+}
+
+#[test]
+fn a_job_of_mpich_goes_on_from_a_checkpoint() {
+    goes_on_from_a_checkpoint(&lab_with!("/usr/bin/mpicc.mpich"), "mpich");
+}
+
 fn one_rank_moves(lab: &Lab, library: &str) -> Running {
     let (job, ranks) = start_ring(lab, library, "--spread", 2);
     for (rank, to) in [(0, "node1"), (1, "node2"), (1, "node3"), (0, "node2"), (1, "node1"), (1, "node3")] {
