@@ -85,6 +85,7 @@ async fn serve(config: Config, read_settings: ReadSettings) -> anyhow::Result<()
     let state = State::new(&config, address, start_number, &orders).map_err(anyhow::Error::msg)?;
     let troubles = Arc::clone(state.members.troubles());
     let daemon = Arc::new(Daemon {
+        claims: crate::addresses::claims::Claims::load(&config.state_dir),
         peers: Arc::new(peers::Peers::new(key.client_config()?, &config.name, address, troubles)),
         config,
         address,
@@ -121,6 +122,7 @@ async fn serve(config: Config, read_settings: ReadSettings) -> anyhow::Result<()
     tokio::spawn(load_gossip::run(Arc::clone(&daemon)));
     tokio::spawn(driver::run(Arc::clone(&daemon)));
     tokio::spawn(checkpoints::run(Arc::clone(&daemon)));
+    tokio::spawn(crate::addresses::run(Arc::clone(&daemon)));
     tokio::spawn(binding::watch(Arc::clone(&daemon)));
     tokio::spawn(eviction::keep_to_limit(Arc::clone(&daemon)));
     tokio::spawn(shutdown::run(Arc::clone(&daemon)));

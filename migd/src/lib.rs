@@ -12,6 +12,7 @@
 //! | `start`, `sampler` | takes in new jobs; looks at `/proc` every second |
 //! | `balancer`, `checkpoints` | carries out what `loadsched` decides; keeps a shepherd with each job that has checkpoints |
 //! | `moves` | migrations of this home's processes, and their home shepherds |
+//! | `addresses` | grants jobs addresses of their own |
 //! | `jobs`, `guests` | this home's processes; other homes' processes on this node |
 //! | `cluster`, `events` | the other nodes; what has happened |
 //! | `node`, `shepherds` | this machine; the start of shepherds |
@@ -19,6 +20,7 @@
 //! No page of any process passes through the daemon, and a restart costs no job.
 #![forbid(unsafe_code)]
 
+mod addresses;
 mod api;
 mod balancer;
 mod batch;
@@ -98,6 +100,7 @@ struct Daemon {
     watcher: WatcherProcess,
     takeovers: Takeovers,
     relayed: Relayed,
+    claims: addresses::claims::Claims,
     api: Api,
     /// The batch queue's part of this daemon.
     queue: OnceLock<Arc<queue::Gateway>>,

@@ -36,6 +36,8 @@ const TRIES: u64 = 8;
 pub struct Carrier {
     /// Hands the process with this PID over, with its descendants.
     pub send: fn(i32) -> Result<(), String>,
+    /// Enters the network namespace of that process before, if its address goes along.
+    pub join: fn(i32) -> Result<(), String>,
     /// Takes a job over, in the first process of a PID namespace. Returns the PID of the job's root, which runs.
     pub receive: fn() -> Result<i32, String>,
 }
@@ -75,6 +77,7 @@ pub(super) fn hand_over(pid: i32, carrier: &Carrier) -> Result<ExitCode, Failure
         let _held = Interrupt::hold().map_err(|errno| refusal(errno.to_string()))?;
         (carrier.send)(pid).map(|()| ExitCode::SUCCESS).map_err(refusal)
     };
+    (carrier.join)(own_pids::restored_by(pid)).map_err(refusal)?;
     beside_job(pid, |pid| worker::run(pid, || send(pid)))
 }
 
@@ -117,6 +120,14 @@ pub(super) fn take_over(carrier: &Carrier) -> Result<ExitCode, Failure> {
     status
 }
 
+/// The connections that go along with a job's own address.
+pub trait OwnAddress {
+    /// Puts them into the images of frozen processes, whose sockets are read next.
+    fn depart(&mut self, pids: &[i32], images: &mut [ProcessImage]) -> Result<(), String>;
+    /// Lets them go on here.
+    fn resume(&mut self);
+}
+
 /// Frozen processes without ties to this machine. Dropped, they run on.
 pub struct Departing {
     /// The processes.
@@ -130,29 +141,48 @@ pub struct Departing {
     objects: Vec<Object>,
 }
 
+/// The states, objects and `maps` of a [`Departing`].
+type Contents = (Vec<ProcessImage>, Vec<Object>, Vec<(i32, Vec<u8>)>);
+
 impl Departing {
     /// Freezes a process and its descendants. `shared`: the folders that all machines have. `scratch`: the files that go along.
-    pub fn freeze(root: i32, shared: &[PathBuf], scratch: &[PathBuf]) -> Result<Departing, String> {
-        let mut tries = 0;
-        loop {
-            tries += 1;
-            match Departing::try_once(root, shared, scratch).map_err(|error| error.to_string())? {
-                Ok(departing) => return Ok(departing),
-                Err(blockers) if tries == TRIES => return Err(in_words(&blockers)),
-                Err(_) => std::thread::sleep(Duration::from_millis(5 * tries)),
-            }
-        }
-    }
-
-    fn try_once(
+    pub fn freeze(
         root: i32,
         shared: &[PathBuf],
         scratch: &[PathBuf],
-    ) -> Result<Result<Departing, Vec<Blocker>>, dump::Error> {
-        let (since, mut tree) = (Instant::now(), FrozenTree::freeze(root)?);
+        address: &mut dyn OwnAddress,
+    ) -> Result<Departing, String> {
+        let mut tries = 0;
+        loop {
+            tries += 1;
+            let (since, mut tree) =
+                (Instant::now(), FrozenTree::freeze(root).map_err(|error| error.to_string())?);
+            let read = Departing::read(&mut tree, shared, scratch, address);
+            if !matches!(read, Ok(Ok(_))) {
+                address.resume();
+            }
+            match read.map_err(|error| error.to_string())? {
+                Ok((images, objects, maps)) => return Ok(Departing { tree, images, maps, since, objects }),
+                Err(blockers) if tries == TRIES => return Err(in_words(&blockers)),
+                Err(_) => drop(tree),
+            }
+            std::thread::sleep(Duration::from_millis(5 * tries));
+        }
+    }
+
+    fn read(
+        tree: &mut FrozenTree,
+        shared: &[PathBuf],
+        scratch: &[PathBuf],
+        address: &mut dyn OwnAddress,
+    ) -> Result<Result<Contents, Vec<Blocker>>, dump::Error> {
         let maps =
             tree.tracees().filter_map(|one| Some((one.pid(), one.maps_at_freeze()?.to_vec()))).collect();
-        let (pids, mut images) = (tree.pids(), tree.read_but_guards()?);
+        let (pids, mut images) = (tree.pids(), tree.read_tables(false)?);
+        if let Err(what) = address.depart(&pids, &mut images) {
+            return Ok(Err(vec![Blocker { kind: "fd", what }]));
+        }
+        let mut images = tree.read_contents(images)?;
         let mut blockers = tree::blockers(&images);
         blockers
             .extend(inspect::new_surroundings(tree.pids(), Rules::Standalone).into_iter().map(|one| one.1));
@@ -170,7 +200,7 @@ impl Departing {
         let marks = &mut images[0].supplement.marks;
         // Another machine can tell by these that it has equal files.
         marks.iter_mut().filter(|mark| is_installed(path(&mark.path))).for_each(marks::complete);
-        Ok(Ok(Departing { tree, images, maps, since, objects }))
+        Ok(Ok((images, objects, maps)))
     }
 
     /// Writes the image, without the ranges of memory that the other machine has: `carried`, by PIDs.

@@ -289,7 +289,9 @@ fn kind_of(kind: &FileKind) -> (&'static str, String) {
         FileKind::TimerFd { value_ns, .. } => ("timerfd", format!("in {} ms", value_ns / 1_000_000)),
         FileKind::UnusedSocket { kind } => ("socket", format!("type {kind}")),
         FileKind::RouteSocket => ("socket", "rtnetlink".into()),
-        FileKind::MovingSocket => ("socket", "goes along between nodes".into()),
+        FileKind::MovingSocket | FileKind::OwnConnection { .. } => {
+            ("socket", "goes along between nodes".into())
+        }
         FileKind::SignalFd { mask } => ("signalfd", format!("mask {mask:016x}")),
         FileKind::Path { deleted: true } => ("path", "the name is gone".into()),
         FileKind::Path { .. } => ("path", String::new()),

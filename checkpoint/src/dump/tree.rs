@@ -155,17 +155,18 @@ impl FrozenTree {
 
     /// Reads everything but memory, including the contents of pipes and sockets between the processes.
     pub fn read(&mut self) -> Result<Vec<ProcessImage>, DumpError> {
-        self.read_with(true)
+        let images = self.read_tables(true)?;
+        self.read_contents(images)
     }
 
-    /// Like [`Self::read`], but without guard pages ([`Self::read_states_but_guards`]).
-    pub fn read_but_guards(&mut self) -> Result<Vec<ProcessImage>, DumpError> {
-        self.read_with(false)
+    /// The first half of [`Self::read`]: all but the contents of files. `guards`: see [`Self::read_states_but_guards`].
+    pub fn read_tables(&mut self, guards: bool) -> Result<Vec<ProcessImage>, DumpError> {
+        self.read_each(&Family::of(self.pids()), guards)
     }
 
-    fn read_with(&mut self, guards: bool) -> Result<Vec<ProcessImage>, DumpError> {
+    /// The second half of [`Self::read`].
+    pub fn read_contents(&mut self, mut images: Vec<ProcessImage>) -> Result<Vec<ProcessImage>, DumpError> {
         let family = Family::of(self.pids());
-        let mut images = self.read_each(&family, guards)?;
         terminals::read(&family, &mut images)?;
         let mut flight =
             sockets::read(&family, &mut images, self.others, Rules::Standalone, Waiting::Listed)?;

@@ -301,6 +301,12 @@ pub enum FileKind {
         /// Home's open file may have locks, and so has to stay open.
         is_locked: bool,
     },
+    /// A TCP socket of which [`super::own_address::OwnAddressImage`] tells. A restore makes it without a connection. Only processes
+    /// between nodes have it.
+    OwnConnection {
+        /// `AF_INET` or `AF_INET6`.
+        family: i32,
+    },
 }
 
 impl OpenFile {

@@ -14,6 +14,7 @@ pub mod inherited;
 pub mod marks;
 mod memory;
 pub mod objects;
+pub mod own_address;
 pub mod process_settings;
 pub mod reports;
 pub mod shares;

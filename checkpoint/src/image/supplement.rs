@@ -62,6 +62,8 @@ pub struct SupplementImage {
     pub foreground: Option<ForegroundImage>,
     /// The container in which the processes run.
     pub container: Option<Box<super::container::ContainerImage>>,
+    /// The address that is their own, with its connections.
+    pub own_address: Option<Box<super::own_address::OwnAddressImage>>,
 }
 
 /// The state of a terminal whose other side is not in the image.

@@ -25,7 +25,10 @@ pub fn of(images: &[ProcessImage], shared: &[PathBuf]) -> Vec<Blocker> {
         ties.extend((image.fs.root != b"/").then(|| "it has a root of its own (chroot)".into()));
         let files = image.files.files.iter().chain(&image.files.in_flight);
         ties.extend(files.filter_map(|file| of_file(file, shared)));
-        ties.extend(image.files.sockets.iter().filter_map(of_socket));
+        let has_address = image.supplement.own_address.is_some();
+        let sockets =
+            image.files.sockets.iter().filter(|socket| !has_address || socket.family == libc::AF_UNIX);
+        ties.extend(sockets.filter_map(of_socket));
         for vma in &image.mm.vmas {
             let Backing::File(file) = &vma.backing else { continue };
             ties.extend(segment_of(file).map(|_| "it has System V shared memory".into()));

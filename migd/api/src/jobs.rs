@@ -83,3 +83,6 @@ impl JobInfo {
         (self.cwd, self.stdout, self.stderr) = Default::default();
     }
 }
+
+/// The advice for an ordinary user who wants an address for a job.
+pub const ADDRESS_AS_ROOT: &str = "have root start it for you: mosrun --address IP setpriv --reuid USER --regid GROUP --init-groups COMMAND";

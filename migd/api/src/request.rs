@@ -235,6 +235,8 @@ pub struct JobSpec {
     pub patience_ms: Option<u64>,
     /// The job's regular checkpoints (`-A`).
     pub checkpoints: Option<Checkpointing>,
+    /// The address of the local network that is the job's own. The caller has entered a new network namespace for it.
+    pub address: Option<std::net::IpAddr>,
 }
 
 /// The wishes of `mosrun` for a job's checkpoints.

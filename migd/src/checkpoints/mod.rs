@@ -126,6 +126,9 @@ pub async fn take(
     let pids = lookup::find_processes(daemon, caller, what)?;
     let tops = {
         let jobs = &daemon.lock().jobs;
+        if let Some(ip) = pids.iter().find_map(|&pid| jobs.spec_of(pid)?.address) {
+            return Err(failed(format!("it has the address {ip} as its own, which no checkpoint can hold")));
+        }
         let mut tops = jobs.tops(&pids);
         let scattered: Vec<i32> = tops.iter().flat_map(|&top| jobs.scattered(top)).collect();
         tops.retain(|top| !scattered.contains(top));

@@ -19,7 +19,9 @@ use checkpoint::image::codec;
 use machine::core_files::CorePattern;
 use migration::transfer::handover::Terms;
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeSet;
 use std::io;
+use std::net::IpAddr;
 use std::path::PathBuf;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use wire::control::Owner;
@@ -98,6 +100,21 @@ pub enum Question {
         /// The user and the request.
         json: String,
     },
+    /// Tells the node that the sender wants an address for a job, and asks who has it.
+    ClaimAddress(IpAddr),
+    /// Tells the node that the sender has that address no more.
+    ReleaseAddress(IpAddr),
+}
+
+/// What a node knows of an address.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct AddressReport {
+    /// The node has the address.
+    pub is_there: bool,
+    /// The label of the living job that has it, if the node is its home.
+    pub job: Option<String>,
+    /// The nodes that have asked for it, and have not given it up.
+    pub claimants: BTreeSet<String>,
 }
 
 /// What a job has asked for.
@@ -209,6 +226,8 @@ pub enum Answer {
         /// The users of the guest that have no account on the node.
         strangers: Vec<u32>,
     },
+    /// The answer to [`Question::ClaimAddress`].
+    Address(AddressReport),
 }
 
 impl Answer {

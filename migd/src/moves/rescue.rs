@@ -134,6 +134,8 @@ async fn see_to(daemon: &Daemon, pid: i32) {
     let what = match task.await {
         Ok(Ok(Finding::Runs)) => {
             tracing::info!(pid, "it runs on, here");
+            let root = migration::preflight::containers::behind_restorers(pid);
+            let _ = tokio::task::spawn_blocking(move || crate::addresses::recover(root)).await;
             daemon.lock().jobs.arrived_together(pid, &pids, &here, None, Instant::now());
             record::remove(&path);
             daemon.registry.save_soon();

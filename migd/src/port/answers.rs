@@ -1,11 +1,11 @@
 //! Answers to the questions of other daemons.
 
 use super::relayed;
-use crate::Daemon;
 use crate::balancer::eviction;
 use crate::cluster::protocol::{Answer, Question};
 use crate::guests::admission::{self, needs};
 use crate::rehoming::{arriving, caches};
+use crate::{Daemon, addresses};
 use api::ApiError;
 use std::sync::Arc;
 use std::time::Duration;
@@ -27,6 +27,11 @@ pub async fn answer(daemon: &Arc<Daemon>, from: &str, question: Question) -> Ans
         Question::Adopt(adoption) => arriving::answer(daemon, from, *adoption).await,
         Question::CatchUp(owner) => caches::catch_up(daemon, owner).await,
         Question::Adopted { token, cpu_ms } => arriving::outcome(daemon, token, cpu_ms).await,
+        Question::ClaimAddress(ip) => addresses::answer_claim(daemon, from, ip).await,
+        Question::ReleaseAddress(ip) => {
+            daemon.claims.release(ip, from);
+            Answer::Ok
+        }
         Question::Undrain => drained(eviction::undrain(daemon).await),
     }
 }

@@ -144,9 +144,13 @@ async fn adopt(
     };
     let (child, socket) = migckpt::start(&owner, &["restore", "--take-over", "-"], Stdio::null())?;
     let pid = child.id().ok_or("migckpt has ended")? as i32;
+    let address = spec.address;
     register(daemon, pid, owner, *spec, &account).await?;
     let plan = daemon.lock().jobs.plan_of(pid);
     let outcome = async {
+        if let Some(ip) = address {
+            crate::addresses::adopt(daemon, ip).await?;
+        }
         if let Some(plan) = plan {
             let begun = watcher::go_on(daemon, pid, plan.destination, secret).await;
             begun.map_err(|error| format!("it cannot keep the journal of the job's checkpoints: {error}"))?;

@@ -105,6 +105,7 @@ impl Record {
             let is_command =
                 |tracer| linux::proc::text(tracer as i32, "comm").is_ok_and(|name| name == "migckpt\n");
             wait_while(|| originals.iter().filter_map(tracer).any(is_command));
+            originals.first().inspect(|root| crate::addresses::recover(**root));
             match migckpt::command(&self.owner, &["hand-over", "--thaw", &first.to_string()]).output() {
                 Ok(ran) if ran.status.success() => {}
                 ran => {

@@ -9,7 +9,7 @@ use crate::cluster::names::{self, Destination, means};
 use crate::moves::{self, Cause, Wish};
 use crate::node::processes;
 use crate::node::users::Caller;
-use crate::{Daemon, State, checkpoints};
+use crate::{Daemon, State, addresses, checkpoints};
 use api::jobs::DETACHED;
 use api::{ApiError, ErrorKind, JobSpec, MAX_PLACES, Response, error, is_job_name, shortened_command};
 use checkpoint::inspect::tree;
@@ -79,6 +79,7 @@ pub async fn register(daemon: &Arc<Daemon>, caller: Caller, spec: JobSpec) -> Re
     {
         daemon.lock().jobs.name_users(vec![(caller.uid, name)]);
     }
+    addresses::grant(daemon, caller, &spec).await?;
     let is_spread = spec.spread;
     let (number, moves_first) = {
         let mut state = daemon.lock();

@@ -19,6 +19,7 @@ use nix::sys::signalfd::{SfdFlags, SignalFd};
 use nix::sys::stat::fstat;
 use std::ffi::{CString, OsString};
 use std::io::Write;
+use std::net::IpAddr;
 use std::os::fd::AsFd;
 use std::os::unix::ffi::OsStrExt;
 use std::process::ExitCode;
@@ -85,6 +86,9 @@ pub struct Args {
     /// Place each program of the job on the best node as it starts, as for `make -j12` or `mpiexec -n 8`. Parents and short programs run here, even with -j
     #[arg(long, conflicts_with_all = ["home", "lock"])]
     spread: bool,
+    /// Give it this address of the local network as its own, which moves with it and its connections (root only)
+    #[arg(long, value_name = "IP", conflicts_with_all = ["spread", "fallback", "checkpoint_every", "restore"])]
+    address: Option<IpAddr>,
     /// Longest freeze the balancer may cause, such as 500ms
     #[arg(long, value_name = "DUR", value_parser = quantity::duration)]
     max_downtime: Option<Duration>,
@@ -200,8 +204,10 @@ fn register(args: &Args, number: Option<u64>, scratch: Option<u64>) -> Result<Op
         stderr: identity(std::io::stderr()),
         stdin_and_stdout: [identity(std::io::stdin()), identity(std::io::stdout())],
         checkpoints: args.checkpoints.wishes()?,
+        address: args.address.map(|ip| ip.to_canonical()),
     };
     let mut client = args.socket.connect()?;
+    spec.address.map(enter_own_network).transpose()?;
     if let Some(wishes) = &spec.checkpoints {
         let socket = api::client::socket_path(args.socket.socket.as_deref());
         args.checkpoints.start_escort(wishes, args.patience, &socket)?;
@@ -213,6 +219,19 @@ fn register(args: &Args, number: Option<u64>, scratch: Option<u64>) -> Result<Op
     };
     warning.inspect(|text| warn(text));
     if moves_first { await_move(client).map(|()| None) } else { Ok(Some(client)) }
+}
+
+/// Enters a new network namespace, which the daemon then gives the address.
+fn enter_own_network(ip: IpAddr) -> Result<(), ApiError> {
+    nix::sched::unshare(nix::sched::CloneFlags::CLONE_NEWNET).map_err(|errno| {
+        let (why, next) = match errno {
+            Errno::EPERM => ("only root grants addresses".into(), api::jobs::ADDRESS_AS_ROOT),
+            _ => {
+                (format!("no network namespace can be made: {}", errno.desc()), "see user.max_net_namespaces")
+            }
+        };
+        output::error(ErrorKind::Refused, &format!("the job cannot have the address {ip}"), &why, next)
+    })
 }
 
 /// Hangs up, which has the daemon move this process, and waits for its word.
@@ -312,6 +331,9 @@ mod tests {
             "mosrun --restart on-node-loss ls",
             "mosrun -A 1m --restart anywhere ls",
             "mosrun -R /x ls",
+            "mosrun --address node1 ls",
+            "mosrun --address 10.0.0.9 -A 1m ls",
+            "mosrun --address 10.0.0.9 --spread ls",
             "mosrun -o out ls",
             "mosrun --detach -F ls",
         ] {

@@ -37,6 +37,14 @@ pub fn ask(socket: BorrowedFd<'_>, request: u32, question: &[u8]) -> Result<Vec<
     Ok(both)
 }
 
+/// The `IFF_*` flags of a device in the network namespace of a socket.
+pub fn flags(socket: BorrowedFd<'_>, name: &str) -> Result<i32, Errno> {
+    let mut question = name.as_bytes().to_vec();
+    question.resize(REQUEST, 0);
+    let answer = ask(socket, libc::SIOCGIFFLAGS as u32, &question)?;
+    Ok(u16::from_ne_bytes([answer[libc::IFNAMSIZ], answer[libc::IFNAMSIZ + 1]]).into())
+}
+
 /// One `struct ifreq` for each address of IPv4 (`SIOCGIFCONF`).
 pub fn addresses(socket: BorrowedFd<'_>) -> Result<Vec<u8>, Errno> {
     let mut all = vec![0u8; MOST * REQUEST];

@@ -203,8 +203,19 @@ fn unix_socket(payload: &[u8]) -> Option<UnixSocket> {
 /// All bound sockets of this network namespace with a family (`AF_INET`, `AF_INET6`) and protocol (`IPPROTO_TCP`,
 /// `IPPROTO_UDP`).
 pub fn inet_sockets(family: u8, protocol: u8) -> Result<Vec<InetSocket>, Errno> {
+    in_states(family, protocol, u32::MAX)
+}
+
+/// The TCP sockets of both families whose states have their bits in `states`.
+pub fn tcp_sockets(states: u32) -> Result<Vec<InetSocket>, Errno> {
+    let [four, six] = [libc::AF_INET, libc::AF_INET6]
+        .map(|family| in_states(family as u8, libc::IPPROTO_TCP as u8, states));
+    Ok([four?, six?].concat())
+}
+
+fn in_states(family: u8, protocol: u8, states: u32) -> Result<Vec<InetSocket>, Errno> {
     let mut request = vec![family, protocol, 0, 0];
-    request.extend_from_slice(&u32::MAX.to_ne_bytes());
+    request.extend_from_slice(&states.to_ne_bytes());
     request.extend_from_slice(&[0; 48]);
     let mut out = Vec::new();
     dump(&request, |payload| out.extend(inet_socket(payload)))?;

@@ -15,7 +15,12 @@ pub fn end_calls(images: &mut [ProcessImage]) {
     let Some(first) = images.first() else { return };
     let of_ip = first.files.sockets.iter().filter(|socket| socket.family != libc::AF_UNIX);
     let connected = of_ip.filter(|socket| socket.kind == libc::SOCK_STREAM && socket.peer != Peer::None);
-    let connected: BTreeSet<u64> = connected.map(|socket| socket.ino).collect();
+    let connected = connected.map(|socket| socket.ino).collect();
+    end_calls_on(images, &connected);
+}
+
+/// Ends the calls on the sockets with these inode numbers.
+pub fn end_calls_on(images: &mut [ProcessImage], connected: &BTreeSet<u64>) {
     if connected.is_empty() {
         return;
     }

@@ -3,7 +3,7 @@
 
 mod addresses;
 pub mod backlog;
-mod connecting;
+pub mod connecting;
 mod internet;
 pub mod moving;
 pub mod options;

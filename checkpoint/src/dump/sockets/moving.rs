@@ -59,7 +59,7 @@ pub fn read(
     let mut all = std::mem::take(&mut read[0].files.sockets);
     let refused = all.extract_if(.., |it| passed == Passed::Refused && has_descriptors(it));
     let with_descriptors: BTreeSet<u64> = refused.map(|it| it.ino).collect();
-    let sockets = closed(all);
+    let sockets = closed(all, images[0].supplement.own_address.is_some());
     let carried: BTreeSet<u64> = sockets.iter().map(|socket| socket.ino).collect();
     for (image, read) in images.iter_mut().zip(read) {
         for (file, read) in image.files.files.iter_mut().zip(read.files.files) {
@@ -118,9 +118,12 @@ pub fn blockers_in_flight(files: &FilesImage) -> impl Iterator<Item = Blocker> {
 }
 
 /// The sockets that can go along, each with all that it is connected to.
-fn closed(sockets: Vec<SocketImage>) -> Vec<SocketImage> {
-    let mut left: BTreeMap<u64, &SocketImage> =
-        sockets.iter().filter(|socket| goes_along(socket)).map(|socket| (socket.ino, socket)).collect();
+fn closed(sockets: Vec<SocketImage>, has_address: bool) -> Vec<SocketImage> {
+    let mut left: BTreeMap<u64, &SocketImage> = sockets
+        .iter()
+        .filter(|socket| goes_along(socket, has_address))
+        .map(|socket| (socket.ino, socket))
+        .collect();
     loop {
         let has_all = |socket: &SocketImage| {
             let peer = match socket.peer {
@@ -141,11 +144,11 @@ fn closed(sockets: Vec<SocketImage>) -> Vec<SocketImage> {
     sockets.into_iter().filter(|socket| kept.contains(&socket.ino)).collect()
 }
 
-fn goes_along(socket: &SocketImage) -> bool {
+/// `has_address`: the processes have an address of their own, which goes along too.
+fn goes_along(socket: &SocketImage, has_address: bool) -> bool {
     if socket.family != libc::AF_UNIX {
         return socket.peer != Peer::Lost
-            && is_of_loopback(&socket.name)
-            && is_of_loopback(&socket.peer_name);
+            && (has_address || is_of_loopback(&socket.name) && is_of_loopback(&socket.peer_name));
     }
     !matches!(socket.peer, Peer::Server { .. })
 }

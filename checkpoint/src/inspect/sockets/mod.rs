@@ -8,6 +8,7 @@
 mod describe;
 mod groups;
 pub mod internet;
+pub mod own_address;
 pub mod pending_error;
 pub mod reuse;
 mod status;
@@ -318,6 +319,13 @@ pub fn blockers(tables: &[(i32, &FilesImage)], family: &Family, rules: Rules) ->
             open = pidfd_open(pid).ok().map(|pidfd| (pid, pidfd));
         }
         let Some((_, pidfd)) = &open else { continue };
+        let copy = pidfd_getfd(pidfd.as_fd(), fd);
+        // Such sockets change too quickly for a look at running processes.
+        if copy.as_ref().is_ok_and(|copy| own_address::has(copy.as_fd()))
+            && !sockets.outside.contains_key(&ino)
+        {
+            continue;
+        }
         if rules == Rules::Homed && !sockets.goes_along(ino, &ours) {
             out.push((pid, unfit(format!("fd {fd}: {what}"))));
             continue;
@@ -325,7 +333,7 @@ pub fn blockers(tables: &[(i32, &FilesImage)], family: &Family, rules: Rules) ->
         if fd <= 2 && sockets.is_stream_to_others(ino, &ours) {
             continue;
         }
-        let why = match pidfd_getfd(pidfd.as_fd(), fd) {
+        let why = match copy {
             Ok(copy) => sockets.why_not(ino, copy.as_fd(), &ours, false),
             // The descriptor, or its process, is gone.
             Err(Errno::EBADF | Errno::ESRCH) => None,

@@ -55,9 +55,9 @@ struct Endpoints {
 }
 
 impl Endpoints {
-    /// `None`: the socket could not be used from away.
+    /// `None`: the socket could not be used from away, or goes along with the job's own address.
     fn of(ino: u64, pid: i32, fd: i32) -> Option<Endpoints> {
-        let copy = copy_of(pid, fd).ok()?;
+        let copy = copy_of(pid, fd).ok().filter(|copy| !super::own_address::has(copy.as_fd()))?;
         let number = |name| socket::number(copy.as_fd(), libc::SOL_SOCKET, name).ok();
         let kind = number(libc::SO_TYPE)?;
         let is_usual = is_usual_tcp(copy.as_fd()) || number(libc::SO_PROTOCOL) == Some(libc::IPPROTO_UDP);

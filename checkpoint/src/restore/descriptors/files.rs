@@ -70,6 +70,9 @@ pub fn make_local(file: &OpenFile) -> Result<OwnedFd, RestoreError> {
             let kind = SockType::try_from(*kind).map_err(failed)?;
             socket(AddressFamily::Unix, kind, of_socket, None).map_err(failed)
         }
+        FileKind::OwnConnection { family } => {
+            linux::socket::make(*family, libc::SOCK_STREAM | of_socket.bits(), 0).map_err(failed)
+        }
         FileKind::Uring(ring) => super::urings::make(ring),
         FileKind::RouteSocket => {
             let made = socket(AddressFamily::Netlink, SockType::Raw, of_socket, SockProtocol::NetlinkRoute)

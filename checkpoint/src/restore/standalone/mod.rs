@@ -318,6 +318,11 @@ impl Restored {
         self.clocks
     }
 
+    /// The PIDs of the processes, in the order of their images.
+    pub fn pids(&self) -> Vec<i32> {
+        self.tracees.iter().map(Tracee::pid).collect()
+    }
+
     /// Things that are not as they were, a line each.
     pub fn notes(&self) -> &[String] {
         &self.changes.notes

@@ -59,6 +59,7 @@ pub fn main(args: HostArgs) -> anyhow::Result<()> {
         host = host.into_vacant()?;
         detail = host.run()?;
     }
+    host.shared.resources.address.end(host.is_cut);
     host.stay.daemon.send(&HostEvent::Gone { detail });
     host.stay.daemon.flush();
     if let Some(sandbox) = host.guests.sandbox.as_ref().filter(|_| host.is_cut) {

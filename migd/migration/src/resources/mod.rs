@@ -3,6 +3,7 @@
 //! Each folder has the messages of one resource, its state at home (`AtHome`, a [`HomeSide`]), and its state on the host (`OnHost`, a
 //! [`HostSide`]). The two shepherds call these at each phase of a move, without knowing what they are.
 
+pub mod address;
 pub mod checkpoints;
 pub mod files;
 pub mod folders;
@@ -54,4 +55,4 @@ macro_rules! resources {
 
 // Hooks run in this order, and the first handler that wants a call gets it. Checkpoints come first, so that their standby ends before
 // any descriptor is closed.
-resources!(checkpoints, folders, files, locks, sockets, terminal, ipc, mappings, processes, system);
+resources!(checkpoints, folders, files, locks, address, sockets, terminal, ipc, mappings, processes, system);

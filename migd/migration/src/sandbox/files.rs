@@ -308,6 +308,7 @@ fn open_file(file: &OpenFile, sources: Sources<'_>) -> Result<OwnedFd> {
         | FileKind::TimerFd { .. }
         | FileKind::SignalFd { .. }
         | FileKind::RouteSocket
+        | FileKind::OwnConnection { .. }
         | FileKind::UnusedSocket { .. } => Ok(make_local(file)?),
         FileKind::Memfd | FileKind::Regular { .. } => open_object(file, sources),
         // This holds the numbers until the guest opens the file with its own rights.

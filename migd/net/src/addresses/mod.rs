@@ -248,7 +248,9 @@ impl Addresses {
                 Some((image.pid, fd.fd))
             });
             let copy = holder.and_then(|(pid, fd)| copy_of(pid, fd).ok());
-            if let Some(copy) = copy {
+            if let Some(copy) =
+                copy.filter(|copy| !checkpoint::inspect::sockets::own_address::has(copy.as_fd()))
+            {
                 self.add(key, copy, waiting(socket));
             }
         }

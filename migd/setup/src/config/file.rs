@@ -9,7 +9,7 @@ use std::path::Path;
 use toml::de::DeTable;
 
 /// The settings at the top of the file.
-const KEYS: [&str; 24] = [
+const KEYS: [&str; 25] = [
     "name",
     "listen",
     "advertise",
@@ -31,6 +31,7 @@ const KEYS: [&str; 24] = [
     "metrics_token",
     "event_hook",
     "shared",
+    "job_addresses",
     "job_group",
     "queue",
     "policy",

@@ -4,6 +4,7 @@ mod address;
 mod file;
 mod forget;
 mod queue;
+mod ranges;
 mod web;
 
 pub use forget::forget_member;
@@ -109,6 +110,9 @@ pub struct Settings {
     /// A folder that every node has mounted from one server; repeatable
     #[arg(long, value_name = "DIR")]
     pub shared: Vec<PathBuf>,
+    /// Addresses that `mosrun --address` may give to jobs, as 10.0.0.192/27 or 10.0.0.200-10.0.0.220; repeatable
+    #[arg(long, value_name = "RANGE")]
+    pub job_addresses: Vec<String>,
     /// Name of the control group that is made for the batch queue's jobs (default mosq)
     #[arg(long, value_name = "NAME")]
     pub job_group: Option<String>,
@@ -157,6 +161,8 @@ pub struct Config {
     pub event_hook: Option<PathBuf>,
     /// The folders that all nodes share.
     pub shared: Vec<PathBuf>,
+    /// The addresses that jobs may have as their own.
+    pub job_addresses: Vec<std::ops::RangeInclusive<IpAddr>>,
     /// The name of the control group of the batch queue's jobs.
     pub job_group: String,
     /// The batch queue's settings.
@@ -185,6 +191,7 @@ impl Config {
             ("web", self.web != other.web),
             ("event_hook", self.event_hook != other.event_hook),
             ("shared", self.shared != other.shared),
+            ("job_addresses", self.job_addresses != other.job_addresses),
             ("job_group", self.job_group != other.job_group),
             ("queue", self.queue != other.queue),
         ];
@@ -281,6 +288,9 @@ impl Settings {
         if let Some(folder) = self.shared.iter().find(|folder| !folder.is_absolute()) {
             return wrong("shared", &folder.to_string_lossy(), "an absolute path");
         }
+        if let Some(text) = self.job_addresses.iter().find(|text| ranges::parse(text).is_none()) {
+            return wrong("job_addresses", text, ranges::WANTED);
+        }
         if let Some(name) = self
             .job_group
             .as_deref()
@@ -300,6 +310,7 @@ impl Settings {
     pub fn over(mut self, below: Settings) -> Settings {
         self.join.extend(below.join);
         self.shared.extend(below.shared);
+        self.job_addresses.extend(below.job_addresses);
         Settings {
             name: self.name.or(below.name),
             listen: self.listen.or(below.listen),
@@ -322,6 +333,7 @@ impl Settings {
             metrics_token: self.metrics_token.or(below.metrics_token),
             event_hook: self.event_hook.or(below.event_hook),
             shared: self.shared,
+            job_addresses: self.job_addresses,
             job_group: self.job_group.or(below.job_group),
             queue: self.queue.or(below.queue),
             policy: below
@@ -378,6 +390,7 @@ impl Settings {
             web,
             event_hook: self.event_hook,
             shared: self.shared,
+            job_addresses: self.job_addresses.iter().filter_map(|text| ranges::parse(text)).collect(),
             job_group: self.job_group.unwrap_or_else(|| "mosq".into()),
             queue: self.queue.unwrap_or_default(),
             policy,

@@ -6,4 +6,5 @@ mod home_sockets;
 mod in_flight;
 mod loopback;
 mod net_devices;
+mod own_address;
 mod unix_sockets;

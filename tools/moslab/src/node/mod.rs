@@ -179,6 +179,7 @@ impl Node {
             .args(["--name", &config.name, "--listen", &address, "--advertise", &address])
             .args(["--speed", &speed, "--job-group", &config.job_group])
             .args(config.shared.iter().flat_map(|(_, folder)| [OsStr::new("--shared"), folder.as_os_str()]))
+            .args(["--job-addresses", &format!("10.77.{0}.200-10.77.{0}.254", config.address.octets()[2])])
             .args(cpus.iter().flat_map(|cpus| ["--cpus", cpus]))
             .args(config.mem.iter().flat_map(|mem| ["--mem", mem]))
             .args(work.iter().flat_map(|work| [OsStr::new("--guest-group"), *work]))

@@ -24,8 +24,13 @@ pub fn order_move(
     home.moves.limit = Limit::new(id, limit, &home.moves.called_off);
     let started = Instant::now();
     home.resources.checkpoints.give_way();
+    let found =
+        if matches!(home.job.place, Place::Home) && target.is_some() { find_top(home) } else { Ok(()) };
     // A checkpoint needs all of the memory on one node, and nobody else who follows it. So does a limit of a control group.
-    let is_whole = home.job.has_checkpoints() || target.as_ref().is_some_and(|node| !node.limits.is_empty());
+    // No sandbox with a job's own address is kept.
+    let is_whole = home.job.has_checkpoints()
+        || home.resources.address.is_there()
+        || target.as_ref().is_some_and(|node| !node.limits.is_empty());
     if !matches!(home.job.place, Place::Home) || !params.manner.stop || is_whole {
         home.reuse.forgo();
     }
@@ -34,8 +39,6 @@ pub fn order_move(
     if let Place::Away(away) = &mut home.job.place {
         away.members.iter_mut().for_each(|member| member.pass_settings(&away.host));
     }
-    let found =
-        if matches!(home.job.place, Place::Home) && target.is_some() { find_top(home) } else { Ok(()) };
     let result = match (&home.job.place, target) {
         // The move was called off, or its time was over, before its turn had come.
         _ if home.moves.limit.check().is_err() => home.moves.limit.check().map(|()| MoveFigures::default()),
@@ -154,7 +157,7 @@ fn find_top(home: &mut Home) -> Result<(), MoveError> {
         home.job.forget_last_host();
     }
     home.job.top = top;
-    Ok(())
+    home.resources.address.find(home.job.top.pid)
 }
 
 /// Corrects the reason for a failed move by what has become of the process since.

@@ -240,6 +240,7 @@ impl Phases for Out {
     }
 
     fn forget(&mut self, home: &mut Home) -> Vec<HomeEvent> {
+        home.resources.address.hand_over(&self.host);
         self.host.outwait(home.patience);
         if let Some(((departure, objects), tree)) = self.departure.take().zip(self.tree.as_ref()) {
             departure.write(tree, &self.images, &objects);
@@ -501,6 +502,7 @@ impl SourceNode for FromHome<'_> {
     }
 
     fn read_sockets(&mut self, tree: &mut FrozenTree, images: &mut [ProcessImage]) -> Result<(), MoveError> {
+        self.home.resources.address.depart(&self.pids, images)?;
         self.with_outer_pids(images, |home, images| home.resources.sockets.leave_sockets(images))?;
         let read = tree.read_sockets(images, Waiting::ListedAndLeft, Passed::Refused);
         read.map(drop).map_err(|error| MoveError::while_("reading its sockets", error))

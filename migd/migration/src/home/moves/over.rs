@@ -191,6 +191,7 @@ impl Phases for Over<'_> {
     }
 
     fn forget(&mut self, home: &mut Home) -> Vec<HomeEvent> {
+        home.resources.address.hand_over(self.target);
         self.target.outwait(home.patience);
         home.job.silence(self.source);
         self.move_state.tell_source(home, self.source, StepKind::Forget { keep: false })

@@ -92,6 +92,7 @@ pub fn prepare(host: &mut Host) -> anyhow::Result<()> {
     };
     host.arrival.clock_ahead_ns = offset(welcome.clocks_ns.0, here.0);
     sandbox.settle(&setup).context("making the guest's place")?;
+    host.shared.resources.address.furnish(sandbox.init()).context("giving it its address")?;
     let group =
         LimitedGroup::make(welcome.limits, host.args.guest_group.as_deref(), &host.args.limited_group);
     sandbox.set_group(group.context("giving it the limits of its control group")?);
@@ -264,6 +265,7 @@ fn release(host: &mut Host, epoch: u64, process_table: ProcessTable) -> anyhow::
     host.shared.resources.folders.begin(hooks::of_guest(&host.shared, 0, false));
     // Guests that run would keep the others from their last stop. An error comes again in the release.
     host.arrival.built.iter_mut().for_each(|built| _ = built.tracee.settle());
+    host.shared.resources.address.await_open();
     // Children are released first, so that a parent that waits for one finds it at work.
     for built in std::mem::take(&mut host.arrival.built).into_iter().rev() {
         match built.tracee.release() {

@@ -84,6 +84,7 @@ pub fn as_source(host: &mut Host, epoch: u64, event: SourceEvent) -> anyhow::Res
                     return Ok(Next::Go);
                 }
                 SourceAction::Discard => {
+                    host.shared.resources.address.hand_over();
                     // The copy dies with its sandbox. Nobody is told, because the guest lives elsewhere.
                     if host.departing.frozen.is_some() {
                         host.spare_mutexes();
@@ -177,6 +178,7 @@ fn tell_ends(host: &mut Host) -> anyhow::Result<()> {
 
 fn run_on(host: &mut Host) -> anyhow::Result<()> {
     host.departing.backlog = Default::default();
+    host.shared.resources.address.resume();
     host.stay.handles.let_go();
     host.stay.leaving.store(false, Ordering::Release);
     // Deputies that were being filled have missed changes.
@@ -372,6 +374,11 @@ impl SourceNode for FromHost<'_> {
             _ => Waiting::Listed,
         };
         let passed = if self.goes_home() { Passed::Carried } else { Passed::Refused };
+        let address = &self.host.shared.resources.address;
+        if self.host.guests.is_checkpointing && address.is_there() {
+            return Err(MoveError::failed("no checkpoint can hold its address"));
+        }
+        address.depart(&tree.pids(), images)?;
         let read = tree.read_sockets(images, waiting, passed);
         self.host.departing.backlog =
             read.map_err(|error| MoveError::while_("reading its sockets", error))?;

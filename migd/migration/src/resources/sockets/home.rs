@@ -227,11 +227,12 @@ fn close_old_sockets(job: &mut Job) -> bool {
 /// Descriptors of sockets that have gone along, which the deputy keeps until the process is home again or gives an address up.
 pub fn old_sockets(image: &ProcessImage) -> impl Iterator<Item = i32> {
     let is_socket = |file: u32| {
-        image
-            .files
-            .files
-            .get(file as usize)
-            .is_some_and(|file| matches!(file.kind, FileKind::MovingSocket | FileKind::RouteSocket))
+        image.files.files.get(file as usize).is_some_and(|file| {
+            matches!(
+                file.kind,
+                FileKind::MovingSocket | FileKind::RouteSocket | FileKind::OwnConnection { .. }
+            )
+        })
     };
     image.files.fds.iter().filter(move |fd| is_socket(fd.file)).map(|fd| fd.fd)
 }

@@ -14,6 +14,7 @@
 //! Each end has its daemon at its standard input, which sends the connections and the [`Terms`]. The end answers in lines. A daemon
 //! calls the change off by closing that socket.
 
+mod address;
 mod receiving;
 mod sending;
 
@@ -36,6 +37,7 @@ use wire::sandbox::ProcessIds;
 /// The two ends, for `migckpt`.
 pub const CARRIER: Carrier = Carrier {
     send: |pid| sending::run(pid).map_err(|error| format!("{error:#}")),
+    join: address::join,
     receive: || receiving::run().map_err(|error| format!("{error:#}")),
 };
 
@@ -83,6 +85,8 @@ struct Opening {
     family: Vec<ProcessIds>,
     /// Their clocks that count from boot, ns.
     clocks_ns: (u64, u64),
+    /// The job's own address.
+    address: Option<std::net::IpAddr>,
 }
 
 /// A message behind the image.

@@ -16,6 +16,7 @@ use checkpoint::restore::{FileSource, ahead};
 use checkpoint::series::scratch;
 use linux::time_namespace::clocks_ns;
 use machine::intake::NO_ROOM;
+use net::job_address::{self, Network};
 use std::io::{self, BufReader, Write};
 use std::net::TcpStream;
 use std::os::fd::AsFd;
@@ -35,6 +36,8 @@ struct Receiver {
     daemon: UnixStream,
     control: BufReader<TlsStream>,
     socket: TcpStream,
+    /// The connections of a job with an address of its own.
+    connections: Option<job_address::Arrival>,
 }
 
 /// Takes a job over. Returns the PID of its first process, which runs.
@@ -42,8 +45,13 @@ pub fn run() -> anyhow::Result<i32> {
     let Briefing { daemon, connections: [control, link, page_streams @ ..], terms, key } = Briefing::take()?;
     let (config, socket) = (key.server_config()?, control.try_clone()?);
     let control = TlsStream::accept(control, Arc::clone(&config)).context("the old home does not answer")?;
-    let mut receiver =
-        Receiver { terms, daemon, control: BufReader::with_capacity(64 << 10, control), socket };
+    let mut receiver = Receiver {
+        terms,
+        daemon,
+        control: BufReader::with_capacity(64 << 10, control),
+        socket,
+        connections: None,
+    };
     // The old home is to read the reason before it finds these closed.
     let copies = [link.try_clone()?, page_streams[0].try_clone()?, page_streams[1].try_clone()?];
     let mut fresh = receiver.terms.scratch.clone();
@@ -70,9 +78,11 @@ impl Receiver {
         config: &Arc<rustls::ServerConfig>,
     ) -> anyhow::Result<Restored> {
         limit(&self.socket, PATIENCE)?;
-        let Opening { family, clocks_ns: told } =
+        let Opening { family, clocks_ns: told, address } =
             hear(&mut self.control).context("the old home does not answer")?;
         let (root, others) = family.split_first().context("no process comes")?;
+        let network =
+            address.map(Network::enter_new).transpose().context("giving it its address")?.map(Arc::new);
         let mut tasks = NewTasks(make_root(root.pid, told)?);
         let ahead_ns = (told.0 as i64).saturating_sub(clocks_ns().0 as i64);
         others.iter().try_for_each(|one| tasks.0.fork(one.pid, one.ppid))?;
@@ -96,6 +106,9 @@ impl Receiver {
         await_one_thread()?;
         let renumbered = numbers(&images[0], copied);
         let restored = rebuild(&mut images, &mut stream, (tasks.0, prefills), &renumbered)?;
+        self.connections = network
+            .map(|network| job_address::Arrival::build(&network, &restored.pids(), &images))
+            .transpose()?;
         // The clocks here are behind by the time that the opening has taken.
         machine::process::await_clock(images[0].misc.clocks_ns.0, || {
             clocks_ns().0.saturating_add_signed(ahead_ns)
@@ -152,6 +165,7 @@ impl Receiver {
                     NewAction::Release => {
                         // A launcher that is the parent reads this before it can hear of the job's end.
                         let _ = writeln!(io::stdout().lock(), "{RUNS}");
+                        self.connections.take().map(job_address::Arrival::open).transpose()?;
                         root = restored.take().context("it runs already")?.release()?;
                     }
                     NewAction::TellRuns => {

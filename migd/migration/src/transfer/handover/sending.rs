@@ -1,5 +1,6 @@
 //! The old home's end: sends the memory in rounds, then the frozen job, and offers it.
 
+use super::address::Leaving;
 use super::{Briefing, EPOCH, FROZEN, OFFER, Opening, PATIENCE, REFUSED, RUNS, SILENT, Sink, Terms, Word};
 use super::{hear, limit, take_back, tell};
 use crate::resources::folders::caches;
@@ -8,7 +9,7 @@ use crate::transfer::source::candidates::Candidate;
 use crate::transfer::source::precopy::PreCopy;
 use anyhow::{Context, anyhow, bail, ensure};
 use api::move_options::{Manner, PostCopy};
-use checkpoint::cli::handover::Departing;
+use checkpoint::cli::handover::{Departing, OwnAddress};
 use checkpoint::restore::ahead::fitting;
 use checkpoint::series::scratch;
 use checkpoint::tracee::Tracee;
@@ -31,6 +32,7 @@ struct Sender {
     agreed: mpsc::Receiver<()>,
     control: TlsStream,
     socket: TcpStream,
+    address: Leaving,
 }
 
 /// Hands a process over with its descendants. After an error they run on here.
@@ -40,7 +42,7 @@ pub fn run(root: i32) -> anyhow::Result<()> {
     let agreed = listen(&daemon, [&control, &link].into_iter().chain(&page_streams))?;
     let connect = |socket| TlsStream::connect(socket, Arc::clone(&config), cluster_key::server_name());
     let control = connect(control).context(SILENT)?;
-    let mut sender = Sender { terms, daemon, agreed, control, socket };
+    let mut sender = Sender { terms, daemon, agreed, control, socket, address: Leaving::of(root)? };
     let candidates = with_tasks_ahead(root)?;
     sender.open(root, &candidates)?;
     let sink = Sink::default();
@@ -58,9 +60,9 @@ pub fn run(root: i32) -> anyhow::Result<()> {
     memory.leave_shared();
     let ahead = memory.run(&mut out, page_streams, &mut || sender.goes_on());
     let Terms { shared, scratch, .. } = &sender.terms;
-    let frozen = ahead
-        .map_err(anyhow::Error::from)
-        .and_then(|()| Departing::freeze(root, shared, scratch).map_err(anyhow::Error::msg));
+    let frozen = ahead.map_err(anyhow::Error::from).and_then(|()| {
+        Departing::freeze(root, shared, scratch, &mut sender.address).map_err(anyhow::Error::msg)
+    });
     let outcome = frozen.map_err(|error| sender.explain(error)).and_then(|mut job| {
         let sent =
             sender.send(&mut job, &candidates, &mut memory, out).map_err(|error| sender.explain(error));
@@ -108,7 +110,11 @@ impl Sender {
         limit(&self.socket, PATIENCE)?;
         tell(
             &mut self.control,
-            &Opening { family: candidates.iter().map(|one| one.ids).collect(), clocks_ns },
+            &Opening {
+                family: candidates.iter().map(|one| one.ids).collect(),
+                clocks_ns,
+                address: self.address.ip(),
+            },
         )
     }
 
@@ -182,11 +188,14 @@ impl Sender {
                         Ok(())
                     }
                     OldAction::Thaw => {
+                        self.address.resume();
                         let _ = (job.tree.thaw(), std::fs::remove_dir_all(&folder));
                         return Err(why.unwrap_or_else(|| anyhow!("the new home has not taken it")));
                     }
                     OldAction::Discard => {
+                        let passing = self.address.hand_over();
                         self.discard(job, why.is_none());
+                        passing.map(std::thread::JoinHandle::join);
                         return Ok(());
                     }
                 };

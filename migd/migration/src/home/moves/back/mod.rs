@@ -198,6 +198,7 @@ impl Phases for MoveHome {
 
     fn pre_copy(&mut self, home: &mut Home) -> Vec<HomeEvent> {
         home.job.progress(self.move_state.id, "pre-copy", 0, 0);
+        home.resources.address.expect_return();
         // Mapped files are opened ahead.
         let caught_up = home.resources.folders.catch_up(&home.job).map_err(MoveError::Failed);
         match caught_up.and_then(|()| self.begin_to_read(home)) {
@@ -240,6 +241,7 @@ impl Phases for MoveHome {
         let first = self.frozen.first().map_or(home.job.top.pid, |frozen| frozen.tracee.pid());
         process::await_clock(self.seen_ns, || process::clocks_of_ns(first).0);
         home.release();
+        home.resources.address.open();
         self.sockets = MovingSockets::default();
         self.keep_cpu_times(home);
         // A file that a process closes must be closed: a program that was just written could not be run otherwise.

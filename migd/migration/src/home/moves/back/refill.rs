@@ -178,6 +178,7 @@ impl MoveHome {
             reports::take_stops(&mut frozen.tracee, image.pid, images).map_err(MoveError::failed)?;
         }
 
+        home.resources.address.arrive(&pids, images)?;
         restore::watch_closed(images, &pids).map_err(MoveError::failed)?;
         images
             .iter()
