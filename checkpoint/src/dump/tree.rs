@@ -229,6 +229,10 @@ impl FrozenTree {
         &self.flight.files
     }
 
+    pub fn flight_mut(&mut self) -> &mut FilesImage {
+        &mut self.flight.files
+    }
+
     /// Takes these copies, which are closed with the result.
     pub fn take_flight(&mut self) -> InFlight {
         std::mem::take(&mut self.flight)

@@ -38,7 +38,7 @@ pub use memory::vdso::HomeVdso;
 pub use memory::{memory_holder, missing, objects};
 pub use options::{GUEST_CAPABILITIES, RebuildOptions};
 pub use sockets::moving::MovingSockets;
-pub use sockets::{Reserved, Site, backlog, socket_of};
+pub use sockets::{Reserved, Site, backlog, packet, socket_of};
 pub(crate) use standalone::changes;
 pub use standalone::foreground;
 pub use tasks::clocks;

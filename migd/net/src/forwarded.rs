@@ -28,18 +28,29 @@ const OPTION: usize = 512;
 const LONGEST_WAIT: Duration = Duration::from_millis(30);
 
 /// Options that can only be read, and need no rights.
-const READABLE: [(i32, i32); 10] = [
+const READABLE: [(i32, i32); 12] = [
     (libc::SOL_SOCKET, libc::SO_TYPE),
     (libc::SOL_SOCKET, libc::SO_DOMAIN),
     (libc::SOL_SOCKET, libc::SO_PROTOCOL),
     (libc::SOL_SOCKET, libc::SO_ACCEPTCONN),
     (libc::SOL_SOCKET, libc::SO_PEERCRED),
+    (libc::SOL_SOCKET, libc::SO_PEERNAME),
+    (libc::SOL_SOCKET, libc::SO_PEERSEC),
     (libc::SOL_SOCKET, libc::SO_ERROR),
     (libc::IPPROTO_TCP, libc::TCP_INFO),
     (libc::IPPROTO_TCP, libc::TCP_ULP),
     (libc::IPPROTO_IP, libc::IP_MTU),
     (libc::IPPROTO_IPV6, libc::IPV6_MTU),
 ];
+
+/// Whether home can make the calls on a socket: a read of TCP must wait for one byte only, and its close must not wait.
+pub fn can_serve(socket: BorrowedFd<'_>) -> bool {
+    let number = |name| socket::number(socket, libc::SOL_SOCKET, name);
+    let linger = socket::option(socket, libc::SOL_SOCKET, libc::SO_LINGER, size_of::<libc::linger>());
+    number(libc::SO_PROTOCOL) != Ok(libc::IPPROTO_TCP)
+        || number(libc::SO_RCVLOWAT) == Ok(1)
+            && linger.is_ok_and(|linger| linger.as_chunks().0.contains(&[0; 4]))
+}
 
 /// Carries out a guest's request.
 pub fn answer(view: &HomeView, handle: u64, request: SocketRequest) -> Result<Reply, Errno> {
@@ -139,7 +150,7 @@ pub fn is_settable(&SocketOption { level, name, ref value }: &SocketOption) -> b
 }
 
 /// Begins to connect, or tells how an earlier attempt has ended.
-fn connect(file: BorrowedFd<'_>, to: &[u8]) -> Result<(), Errno> {
+pub fn connect(file: BorrowedFd<'_>, to: &[u8]) -> Result<(), Errno> {
     let flags = OFlag::from_bits_retain(fcntl(file, FcntlArg::F_GETFL)?);
     fcntl(file, FcntlArg::F_SETFL(flags | OFlag::O_NONBLOCK))?;
     let connected = socket::connect(file, to);

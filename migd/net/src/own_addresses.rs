@@ -113,10 +113,15 @@ impl HeldAddresses {
         self.served.extend(address::read(name).map(|at| (kind, at)));
     }
 
-    /// Whether nobody but the guests can be at an address of the loopback device.
+    /// Whether nobody but the guests can be at an address, if that is one of home's.
     pub fn is_served(&self, kind: i32, at: SocketAddr) -> bool {
         let any = if at.is_ipv4() { [0u8; 4].into() } else { [0u8; 16].into() };
         [at, SocketAddr::new(any, at.port())].iter().any(|&own| self.served.contains(&(kind, own)))
+    }
+
+    /// Whether the guests receive at a port, whatever the address.
+    pub fn has_port(&self, kind: i32, port: u16) -> bool {
+        self.served.iter().any(|(own, at)| (*own, at.port()) == (kind, port))
     }
 
     /// The addresses of closed sockets, if there are any.

@@ -1,9 +1,11 @@
 //! The questions about sockets that a host asks home, and their answers.
 
+use crate::datagrams::{Extras, Sender};
 use checkpoint::image::sockets::SocketOption;
 use linux::{netdevice, socket};
 use nix::errno::Errno;
 use serde::{Deserialize, Serialize};
+use std::net::SocketAddr;
 use std::os::fd::AsFd;
 use std::time::Duration;
 use wire::parcel::{Message, Traits};
@@ -169,7 +171,7 @@ impl From<Reply> for Waited {
 /// A guest's question about sockets.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub enum Question {
-    /// An address of home's loopback device, or the name of a Unix socket.
+    /// An address of home's, or the name of a Unix socket.
     Address(AddressRequest),
     /// A thread is about to bind a Unix socket to a path.
     Bind {
@@ -187,6 +189,19 @@ pub enum Question {
     Socket { handle: u64, request: SocketRequest },
     /// Makes a socket that takes the place of a guest's own. The answer has the path of the new handle.
     NewSocket(NewSocket),
+    /// Makes a stream whose [mirror](crate::mirror) is the guest's own socket. One of TCP begins to connect to this `struct sockaddr`. The
+    /// answer has its [`crate::mirror::Id`], and its [`crate::mirror::Description`] as bytes.
+    Connect(NewSocket, Vec<u8>),
+    /// Sends a datagram of UDP.
+    SendDatagram {
+        from: Sender,
+        to: SocketAddr,
+        #[serde(with = "serde_bytes")]
+        bytes: Vec<u8>,
+        extras: Extras,
+    },
+    /// Connects the stand-in of a socket of UDP to this `struct sockaddr`. The answer has the address that it has then.
+    ConnectDatagrams { own: Sender, peer: Vec<u8> },
 }
 
 impl Message for Question {
@@ -208,7 +223,10 @@ impl Message for Question {
             Question::Socket { request, .. } => {
                 Traits { needs_deputy: request.happens_once(), ..Traits::DEPUTY_CALL }
             }
-            Question::NewSocket(_) => Traits::DEPUTY_CALL,
+            Question::NewSocket(_)
+            | Question::Connect(..)
+            | Question::SendDatagram { .. }
+            | Question::ConnectDatagrams { .. } => Traits::DEPUTY_CALL,
         }
     }
 }
@@ -230,7 +248,7 @@ pub struct Endpoint {
     pub person: (u32, u32),
 }
 
-/// A question to home about an address of its loopback device.
+/// A question to home about one of its addresses.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum AddressRequest {
     /// Takes the address for the guest. The answer has the address with its port.
@@ -239,6 +257,8 @@ pub enum AddressRequest {
     Listen(Endpoint, i32),
     /// Whether a program at home can be reached at the address: 1, or 0.
     IsServed(Endpoint),
+    /// Whether home itself has the address of this `struct sockaddr`: 1, or 0.
+    IsHere(Vec<u8>),
     /// Addresses of home, without those of the loopback device: each 16 bytes, IPv4 mapped into IPv6.
     List,
     /// Gives up addresses whose sockets the guests have closed.

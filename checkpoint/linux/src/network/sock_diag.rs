@@ -17,6 +17,8 @@ const NLMSG_DONE: u16 = 3;
 const DUMP: u16 = 0x301;
 /// `NLM_F_REQUEST | NLM_F_ACK`.
 const ACKNOWLEDGE: u16 = 0x5;
+/// `INET_DIAG_NOCOOKIE`.
+const ANY_COOKIE: [u8; 8] = [0xff; 8];
 /// Size of the buffer for answers, bytes.
 const ROOM: usize = 1 << 16;
 /// Largest number of sockets that are looked at.
@@ -93,17 +95,80 @@ fn address(family: u8, (bytes, port): ([u8; 16], u16)) -> SocketAddr {
     SocketAddr::new(ip, port)
 }
 
-/// Sends a request to the kernel.
+/// Finds single sockets of the network namespace in which it was made. One thread may use it at a time.
+pub struct Finder(OwnedFd);
+
+impl Finder {
+    pub fn new() -> Result<Finder, Errno> {
+        open().map(Finder)
+    }
+
+    /// The TCP socket with these addresses, or else a listener at the first, and the bytes that it has received.
+    pub fn tcp(&self, local: SocketAddr, remote: SocketAddr) -> Option<(InetSocket, u64)> {
+        /// `INET_DIAG_INFO`: `struct tcp_info`.
+        const INFO: u16 = 2;
+        let mut request =
+            vec![crate::socket_address::family(local) as u8, libc::IPPROTO_TCP as u8, 1 << (INFO - 1), 0];
+        request.extend(
+            u32::MAX
+                .to_ne_bytes()
+                .into_iter()
+                .chain([local, remote].into_iter().flat_map(|at| at.port().to_be_bytes())),
+        );
+        for at in [local, remote] {
+            request.extend(match at.ip() {
+                IpAddr::V4(ip) => (u128::from(ip.to_bits()) << 96).to_be_bytes(),
+                IpAddr::V6(ip) => ip.octets(),
+            });
+        }
+        request.extend([0; 4].into_iter().chain(ANY_COOKIE));
+        self.find(&request, |payload| {
+            let (_, info) = attributes(payload.get(72..)?).into_iter().find(|(kind, _)| *kind == INFO)?;
+            Some((
+                inet_socket(payload)?,
+                u64::from_ne_bytes(*info.get(super::socket::RECEIVED_AT..)?.first_chunk()?),
+            ))
+        })
+    }
+
+    /// The Unix socket with this inode number, and the lengths of its queues.
+    pub fn unix(&self, ino: u32) -> Option<UnixSocket> {
+        /// `UDIAG_SHOW_RQLEN`.
+        const SHOW: u32 = 0x10;
+        let words = [libc::AF_UNIX as u32, u32::MAX, ino, SHOW];
+        self.find(
+            &Vec::from_iter(words.into_iter().flat_map(u32::to_le_bytes).chain(ANY_COOKIE)),
+            unix_socket,
+        )
+    }
+
+    fn find<T>(&self, request: &[u8], read: impl FnOnce(&[u8]) -> Option<T>) -> Option<T> {
+        send(&self.0, SOCK_DIAG_BY_FAMILY, libc::NLM_F_REQUEST as u16, request).ok()?;
+        let mut answer = [0; 2048];
+        let got = recv(self.0.as_raw_fd(), &mut answer, MsgFlags::empty()).ok()?;
+        message_of(&answer[..got])
+            .filter(|(kind, ..)| *kind == SOCK_DIAG_BY_FAMILY)
+            .and_then(|(_, payload, _)| read(payload))
+    }
+}
+
+fn open() -> Result<OwnedFd, Errno> {
+    socket(AddressFamily::Netlink, SockType::Raw, SockFlag::SOCK_CLOEXEC, SockProtocol::NetlinkSockDiag)
+}
+
+/// Sends a request to the kernel, and returns the socket at which the answer comes.
 fn ask(kind: u16, flags: u16, request: &[u8]) -> Result<OwnedFd, Errno> {
-    let netlink: OwnedFd =
-        socket(AddressFamily::Netlink, SockType::Raw, SockFlag::SOCK_CLOEXEC, SockProtocol::NetlinkSockDiag)?;
+    let netlink = open()?;
+    send(&netlink, kind, flags, request).map(|()| netlink)
+}
+
+fn send(netlink: &OwnedFd, kind: u16, flags: u16, request: &[u8]) -> Result<(), Errno> {
     let mut message = ((request.len() + 16) as u32).to_ne_bytes().to_vec();
     message.extend_from_slice(&kind.to_ne_bytes());
     message.extend_from_slice(&flags.to_ne_bytes());
     message.extend_from_slice(&[0; 8]);
     message.extend_from_slice(request);
-    sendto(netlink.as_raw_fd(), &message, &NetlinkAddr::new(0, 0), MsgFlags::empty())?;
-    Ok(netlink)
+    sendto(netlink.as_raw_fd(), &message, &NetlinkAddr::new(0, 0), MsgFlags::empty()).map(drop)
 }
 
 fn dump(request: &[u8], mut each: impl FnMut(&[u8])) -> Result<(), Errno> {

@@ -62,10 +62,19 @@ pub fn listen(socket: BorrowedFd<'_>, backlog: u32) -> Result<(), Errno> {
 
 /// accept4(2), closed on exec.
 pub fn accept(socket: BorrowedFd<'_>) -> Result<OwnedFd, Errno> {
-    let none = std::ptr::null_mut();
-    // SAFETY: no address is asked for.
-    let got = unsafe { libc::accept4(socket.as_raw_fd(), none, std::ptr::null_mut(), libc::SOCK_CLOEXEC) };
-    Errno::result(got).map(own)
+    accept_from(socket).map(|(accepted, _)| accepted)
+}
+
+/// Like [`accept`], with the peer's address. The kernel tells it here also if the peer has reset the connection.
+pub fn accept_from(socket: BorrowedFd<'_>) -> Result<(OwnedFd, Vec<u8>), Errno> {
+    let mut peer = vec![0; size_of::<libc::sockaddr_storage>()];
+    let mut length = peer.len() as libc::socklen_t;
+    // SAFETY: `peer` has the room that `length` tells, and both outlive the call.
+    let got = unsafe {
+        libc::accept4(socket.as_raw_fd(), peer.as_mut_ptr().cast(), &raw mut length, libc::SOCK_CLOEXEC)
+    };
+    peer.truncate(length as usize);
+    Ok((own(Errno::result(got)?), peer))
 }
 
 /// shutdown(2).
@@ -124,6 +133,36 @@ pub fn delivered_per_sec(socket: BorrowedFd<'_>) -> Option<u64> {
 pub fn segments(socket: BorrowedFd<'_>) -> Option<[u32; 2]> {
     Some([info(socket, 152)?, info(socket, 156)?].map(u32::from_ne_bytes))
 }
+
+/// The bytes that a TCP connection has received (`tcpi_bytes_received`). The peer's end counts as one.
+pub fn received(socket: BorrowedFd<'_>) -> Option<u64> {
+    info(socket, RECEIVED_AT).map(u64::from_ne_bytes)
+}
+
+pub(super) const RECEIVED_AT: usize = 128;
+
+/// Whether a TCP socket has had a connection: it has measured a round trip (`tcpi_rtt`), or has received something.
+pub fn was_connected(socket: BorrowedFd<'_>) -> bool {
+    info(socket, 68) != Some([0; 4]) || received(socket) != Some(0)
+}
+
+/// Takes up to so many bytes out of a TCP socket without copying them, and without waiting (`MSG_TRUNC` in tcp(7)).
+pub fn discard(socket: BorrowedFd<'_>, count: usize) -> Result<usize, Errno> {
+    let flags = libc::MSG_TRUNC | libc::MSG_DONTWAIT;
+    // SAFETY: nothing is mapped at the null address, so any other kind of socket gets `EFAULT` instead of writing there.
+    Errno::result(unsafe { libc::recv(socket.as_raw_fd(), std::ptr::null_mut(), count, flags) })
+        .map(|got| got as usize)
+}
+
+/// Whether the next byte of a stream is an urgent one (sockatmark(3)).
+pub fn is_at_mark(socket: BorrowedFd<'_>) -> bool {
+    /// asm-generic/sockios.h.
+    const SIOCATMARK: libc::Ioctl = 0x8905;
+    count(socket, SIOCATMARK) == Ok(1)
+}
+
+/// A filter for [`attach_filter`] that lets no packet in: `BPF_RET | BPF_K` with 0.
+pub const DROP_ALL: [u8; 8] = [6, 0, 0, 0, 0, 0, 0, 0];
 
 /// A field of `struct tcp_info`.
 fn info<const N: usize>(socket: BorrowedFd<'_>, at: usize) -> Option<[u8; N]> {

@@ -43,6 +43,17 @@ pub fn write(family: i32, address: SocketAddr) -> Option<Vec<u8>> {
     Some(name)
 }
 
+/// The address by which connect(2) ends a connection (`AF_UNSPEC`).
+pub const UNSPECIFIED: [u8; OF_IPV4] = [0; OF_IPV4];
+
+/// Whether an address means something only together with a device, or stands for many machines.
+pub fn is_scoped(ip: IpAddr) -> bool {
+    match ip.to_canonical() {
+        IpAddr::V4(ip) => ip.is_multicast() || ip.is_broadcast(),
+        IpAddr::V6(ip) => ip.is_multicast() || ip.is_unicast_link_local(),
+    }
+}
+
 /// Family of an address.
 pub fn family(address: SocketAddr) -> i32 {
     match address {

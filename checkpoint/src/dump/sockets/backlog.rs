@@ -6,6 +6,7 @@
 use super::queue::{self, Unreadable};
 use super::{InFlight, Known, ids, internet, message};
 use crate::image::sockets::{Peer, SocketImage, Unaccepted};
+use crate::inspect::sockets::bells::is_bell;
 use crate::inspect::sockets::internet::{events, state};
 use crate::inspect::sockets::{Sockets, is_internet};
 use linux::proc::status::Status;
@@ -139,13 +140,18 @@ impl Backlog {
             let closed = Unaccepted { listener, ..Unaccepted::default() };
             for &client in order {
                 let one = self.clients.remove(&client.into()).map_or_else(|| closed.clone(), |(_, one)| one);
-                all.push(read_unix(socket::accept(copy.as_fd())?.as_fd(), one)?);
+                let mut waiting = std::iter::repeat_with(|| socket::accept_from(copy.as_fd()));
+                let (end, _) = waiting
+                    .find(|next| !next.as_ref().is_ok_and(|(_, from)| is_bell(from)))
+                    .ok_or(Errno::EAGAIN)??;
+                all.push(read_unix(end.as_fd(), one)?);
             }
             while order.is_empty() && events(copy.as_fd()).contains(PollFlags::POLLIN) {
-                let end = socket::accept(copy.as_fd())?;
+                let (end, from) = socket::accept_from(copy.as_fd())?;
+                if is_bell(&from) {
+                    continue;
+                }
                 let to = socket::name(end.as_fd())?;
-                // Unlike getpeername(2), this option tells the peer of a connection that was reset.
-                let from = socket::option(end.as_fd(), libc::SOL_SOCKET, libc::SO_PEERNAME, to.len())?;
                 let addresses = address::read(&from).zip(address::read(&to));
                 let (client, one) =
                     by_addresses.get(&addresses).and_then(|ino| self.clients.remove(ino)).unzip();

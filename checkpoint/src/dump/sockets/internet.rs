@@ -276,23 +276,32 @@ impl Drop for Repair<'_> {
 
 /// Datagrams that can be read, with their header fields.
 fn datagrams(copy: BorrowedFd<'_>, family: i32) -> Result<Vec<Message>, Unreadable> {
-    const OF_IPV4: [i32; 3] = [libc::IP_PKTINFO, libc::IP_RECVTTL, libc::IP_RECVTOS];
-    const OF_IPV6: [i32; 3] = [libc::IPV6_RECVPKTINFO, libc::IPV6_RECVHOPLIMIT, libc::IPV6_RECVTCLASS];
     if !events(copy).contains(PollFlags::POLLIN) {
         return Ok(Vec::new());
     }
     let mut told = Vec::new();
-    for name in OF_IPV4 {
-        told.push(ChangedOption::set_at(copy, (libc::IPPROTO_IP, name), 1)?);
-    }
-    for name in OF_IPV6.into_iter().filter(|_| family == libc::AF_INET6) {
-        told.push(ChangedOption::set_at(copy, (libc::IPPROTO_IPV6, name), 1)?);
+    for option in ABOUT_DATAGRAMS
+        .into_iter()
+        .filter(|(level, _)| *level == libc::IPPROTO_IP || family == libc::AF_INET6)
+    {
+        told.push(ChangedOption::set_at(copy, option, 1)?);
     }
     let _offset = without_offset(copy)?;
     messages(copy, libc::SOCK_DGRAM, 0)?.into_iter().map(datagram).collect()
 }
 
-fn datagram(peeked: Peeked) -> Result<Message, Unreadable> {
+/// The options with which a socket tells where a datagram was sent to, and how.
+pub const ABOUT_DATAGRAMS: [(i32, i32); 6] = [
+    (libc::IPPROTO_IP, libc::IP_PKTINFO),
+    (libc::IPPROTO_IP, libc::IP_RECVTTL),
+    (libc::IPPROTO_IP, libc::IP_RECVTOS),
+    (libc::IPPROTO_IPV6, libc::IPV6_RECVPKTINFO),
+    (libc::IPPROTO_IPV6, libc::IPV6_RECVHOPLIMIT),
+    (libc::IPPROTO_IPV6, libc::IPV6_RECVTCLASS),
+];
+
+/// A datagram of such a socket, as it can be sent to the socket again.
+pub fn datagram(peeked: Peeked) -> Result<Message, Unreadable> {
     let mut packet = Packet { to: Vec::new(), hops: 64, class: 0 };
     let of_ipv6 = peeked.from.len() == size_of::<libc::sockaddr_in6>();
     for (level, kind, value) in &peeked.other {

@@ -17,6 +17,7 @@ use crate::inspect::Rules;
 use crate::inspect::family::Family;
 use crate::inspect::{files, pipes, sockets as inventory};
 use backlog::{Backlog, Waiting};
+pub use internet::{ABOUT_DATAGRAMS, datagram};
 use inventory::{Obstacle, Others, Sockets};
 use linux::fd::{pidfd_getfd, pidfd_open};
 use linux::proc;
@@ -24,7 +25,7 @@ use linux::sock_diag::UnixSocket;
 use linux::socket_message::Peeked;
 use linux::{kcmp, socket, socket_address as address};
 use nix::errno::Errno;
-pub(super) use queue::Unreadable;
+pub use queue::Unreadable;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsStr;
 use std::fs::Metadata;
@@ -124,7 +125,10 @@ pub fn read(
         return Ok(flight);
     }
     let failed = DumpError::reading("sockets", pids[0]);
-    let sockets = look(pids, &known).map_err(failed)?;
+    let mut sockets = look(pids, &known).map_err(failed)?;
+    if waiting == Waiting::ListedAndLeft {
+        sockets.leave_callers(&known.keys().copied().collect()).map_err(failed)?;
+    }
     let backlog = match waiting {
         Waiting::Later(most) => Backlog::find(&known, &sockets, most).map_err(failed)?,
         Waiting::Listed | Waiting::ListedAndLeft => Backlog::default(),
@@ -265,7 +269,11 @@ fn beside_queues(
     let mut refused = BTreeMap::new();
     if known.values().any(|one| inventory::is_internet(one.copy.as_fd())) {
         for (client, listener, is_queued) in sockets.internet()?.unaccepted_clients() {
-            if !is_queued && (client.ino == 0 || waiting == Waiting::ListedAndLeft) {
+            let is_at_risk = match waiting {
+                Waiting::ListedAndLeft => known.contains_key(&client.ino.into()),
+                Waiting::Listed | Waiting::Later(_) => client.ino == 0,
+            };
+            if !is_queued && is_at_risk {
                 refused.insert(
                     listener.ino.into(),
                     format!("where a connection from {} waits to be accepted", client.local()),

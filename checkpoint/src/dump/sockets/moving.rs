@@ -1,15 +1,14 @@
 //! Sockets of processes that move between nodes ([`FileKind::MovingSocket`]).
 //!
 //! A socket goes along if nobody else can reach it, or if home can stand in for it: Unix sockets, and TCP and UDP
-//! sockets of the loopback device. All other sockets stay what they are.
+//! sockets that are connected with no other machine. All other sockets stay what they are.
 
 use super::backlog::{Backlog, Waiting};
 use super::{DumpError, InFlight, Others, connecting};
 use crate::image::sockets::{Peer, SocketImage};
 use crate::image::{FileKind, FilesImage, OpenFile, ProcessImage};
-use crate::inspect::sockets::internet::is_of_loopback;
 use crate::inspect::{Blocker, Rules, route_sockets};
-use linux::proc;
+use linux::{proc, socket_address as address};
 use nix::sched::{CloneFlags, setns};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
@@ -147,8 +146,8 @@ fn closed(sockets: Vec<SocketImage>, has_address: bool) -> Vec<SocketImage> {
 /// `has_address`: the processes have an address of their own, which goes along too.
 fn goes_along(socket: &SocketImage, has_address: bool) -> bool {
     if socket.family != libc::AF_UNIX {
-        return socket.peer != Peer::Lost
-            && (has_address || is_of_loopback(&socket.name) && is_of_loopback(&socket.peer_name));
+        let is_scoped = |name: &[u8]| address::read(name).is_some_and(|at| address::is_scoped(at.ip()));
+        return socket.peer != Peer::Lost && (has_address || !is_scoped(&socket.name) && !is_scoped(&socket.peer_name));
     }
     !matches!(socket.peer, Peer::Server { .. })
 }

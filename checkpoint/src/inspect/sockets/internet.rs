@@ -3,8 +3,8 @@
 //! An image carries connections within the tree, and every connected UDP socket, as its peer is an address that can be
 //! connected to again. A copy of the socket (`pidfd_getfd`) describes it, and sock_diag(7) names the other end.
 
-pub use super::status::{events, is_loopback, is_of_loopback, state, tcp_state};
-use super::{Obstacle, groups, process};
+pub use super::status::{events, is_loopback, is_of_loopback, is_within_machine, state, tcp_state};
+use super::{Obstacle, bells, groups, process};
 use linux::sock_diag::{self, InetSocket};
 use linux::socket;
 use nix::errno::Errno;
@@ -92,7 +92,18 @@ impl Internet {
         Ok(Internet::of(both(libc::IPPROTO_TCP)?, both(libc::IPPROTO_UDP)?, namespace))
     }
 
-    fn of(tcp: Vec<InetSocket>, udp: Vec<InetSocket>, namespace: Option<Vec<u8>>) -> Internet {
+    fn of(mut tcp: Vec<InetSocket>, udp: Vec<InetSocket>, namespace: Option<Vec<u8>>) -> Internet {
+        let is_bell = |socket: &mut InetSocket| {
+            [socket.local(), socket.remote()].iter().any(|at| bells::has_address(at.ip()))
+        };
+        for bell in
+            Vec::from_iter(tcp.extract_if(.., is_bell)).iter().filter(|it| it.state == state::ESTABLISHED)
+        {
+            let has_it = |at: &&mut InetSocket| {
+                (at.state, at.local.1) == (state::LISTEN, bell.local.1) && at.incoming > 0
+            };
+            tcp.iter_mut().find(has_it).into_iter().for_each(|listener| listener.incoming -= 1);
+        }
         let (mut connections, mut places, mut listening) = (HashMap::new(), HashMap::new(), BTreeMap::new());
         let mut unaccepted = Vec::new();
         let mut note = |is_tcp: bool, at: usize, socket: &InetSocket| {
@@ -116,6 +127,15 @@ impl Internet {
         }
         let groups = OnceCell::new();
         Internet { tcp, udp, namespace, connections, places, listening, unaccepted, groups }
+    }
+
+    /// See [`super::Sockets::leave_callers`].
+    pub(super) fn leave_callers(&mut self, ours: &BTreeSet<u64>) {
+        let port_of = |at: usize| self.tcp[at].local().port();
+        let is_own =
+            |&&at: &&usize| self.client_of(&self.tcp[at]).is_some_and(|client| ours.contains(&client));
+        let with_own: BTreeSet<u16> = self.unaccepted.iter().filter(is_own).map(|&at| port_of(at)).collect();
+        self.unaccepted.retain(|&at| with_own.contains(&port_of(at)));
     }
 
     /// The bound socket with this inode number.
@@ -166,7 +186,7 @@ impl Internet {
                 Some((client, self.listener_of(child).filter(|_| waits)?, child.state != state::SYN_RECV))
             }
             _ if matches!(client.state, state::SYN_SENT | state::ESTABLISHED | state::FIN_WAIT1) => {
-                let to = Some(client.remote()).filter(|to| to.ip().is_loopback())?;
+                let to = Some(client.remote()).filter(|&to| is_within_machine(client.local(), to))?;
                 let at_port = self.listening.get(&to.port())?.iter().map(|&at| &self.tcp[at]);
                 let fitting =
                     at_port.filter(|at| at.local().ip() == to.ip() || at.local().ip().is_unspecified());
@@ -290,7 +310,7 @@ impl Internet {
             return unfit("which is connected to itself".into());
         }
         let Some(other) = self.opposite(socket) else {
-            return match (remote.ip().is_loopback(), socket.state) {
+            return match (is_within_machine(local, remote), socket.state) {
                 (false, _) => with_others("connected to another machine".into()),
                 // The other end was closed long ago.
                 (true, state::CLOSE_WAIT) => None,

@@ -5,6 +5,7 @@
 //! connects again, as after a restart of the server. The tables of all processes tell who has a socket. An end that
 //! no process has is in flight in a message of another socket, and is found when the tree stands still.
 
+pub mod bells;
 mod describe;
 mod groups;
 pub mod internet;
@@ -103,7 +104,11 @@ impl Sockets {
     fn without_holders() -> Result<Sockets, Errno> {
         let unix = sock_diag::unix_sockets()?;
         let unix = unix.into_iter().filter(|socket| socket.ino != 0);
-        let unix: BTreeMap<u64, UnixSocket> = unix.map(|socket| (u64::from(socket.ino), socket)).collect();
+        let mut unix: BTreeMap<u64, UnixSocket> =
+            unix.map(|socket| (u64::from(socket.ino), socket)).collect();
+        for (bell, _) in Vec::from_iter(unix.extract_if(.., |_, socket| bells::has_name(&socket.name))) {
+            unix.values_mut().for_each(|socket| socket.waiting.retain(|&client| u64::from(client) != bell));
+        }
         let (mut clients, mut waiting) = (BTreeMap::<u32, Vec<u32>>::new(), BTreeMap::new());
         for (&ino, socket) in &unix {
             waiting.extend(socket.waiting.iter().map(|&client| (client, ino)));
@@ -112,6 +117,22 @@ impl Sockets {
             }
         }
         Ok(Sockets { unix, internet: OnceCell::new(), outside: BTreeMap::new(), clients, waiting })
+    }
+
+    /// Passes over the clients of other programs that wait at listeners among `ours`, which stay open at home. A queue that has a client
+    /// of ours too is left as it is, as nobody could tell afterwards which of its connections have gone along.
+    pub fn leave_callers(&mut self, ours: &BTreeSet<u64>) -> Result<(), Errno> {
+        let is_ours = |ino: u32| ours.contains(&ino.into());
+        for listener in
+            self.unix.values_mut().filter(|it| is_ours(it.ino) && !it.waiting.iter().copied().any(is_ours))
+        {
+            listener.waiting.clear();
+        }
+        if ours.iter().any(|ino| !self.unix.contains_key(ino)) {
+            self.internet()?;
+            self.internet.get_mut().into_iter().for_each(|internet| internet.leave_callers(ours));
+        }
+        Ok(())
     }
 
     /// The Unix socket of this network namespace that has this inode number.
@@ -201,15 +222,15 @@ impl Sockets {
     }
 
     /// Whether a socket can go along between nodes: a Unix socket that is connected with no other process, or a socket of
-    /// the loopback device.
+    /// TCP or UDP whose addresses a sandbox can have.
     fn goes_along(&self, ino: u64, ours: &BTreeSet<u64>) -> bool {
         let Some(socket) = self.unix(ino) else {
             let Ok(internet) = self.internet() else { return false };
-            let is_of_loopback = |socket: &InetSocket| {
-                [socket.local(), socket.remote()].iter().all(|at| internet::is_loopback(at.ip()))
+            let is_plain = |socket: &InetSocket| {
+                [socket.local(), socket.remote()].iter().all(|at| !address::is_scoped(at.ip()))
             };
             // A socket without an address is not listed.
-            return internet.get(ino).is_none_or(is_of_loopback);
+            return internet.get(ino).is_none_or(is_plain);
         };
         socket.peer.is_none_or(|peer| peer == 0 || ours.contains(&peer.into()))
     }
@@ -299,14 +320,18 @@ pub fn blockers(tables: &[(i32, &FilesImage)], family: &Family, rules: Rules) ->
         return Vec::new();
     }
     let unfit = |what| Blocker { kind: "fd", what };
-    let sockets = match Sockets::look(family) {
+    let ours: BTreeSet<u64> = found.iter().map(|&(_, ino, ..)| ino).collect();
+    let leave_callers = |mut sockets: Sockets| match rules {
+        Rules::Homed => sockets.leave_callers(&ours).map(|()| sockets),
+        Rules::Standalone => Ok(sockets),
+    };
+    let sockets = match Sockets::look(family).and_then(leave_callers) {
         Ok(sockets) => sockets,
         Err(errno) => {
             let what = format!("its sockets cannot be looked at (NETLINK_SOCK_DIAG): {errno}");
             return vec![(found[0].0, unfit(what))];
         }
     };
-    let ours: BTreeSet<u64> = found.iter().map(|&(_, ino, ..)| ino).collect();
     let mut out = Vec::new();
     let mut open = None;
     let mut staying = BTreeSet::new();

@@ -1,8 +1,8 @@
-//! Finds out which error a socket of the loopback device has yet to report. `SO_ERROR` would take the error away.
+//! Finds out which error a socket of UDP, or one of TCP that leads to its own machine, has yet to report. `SO_ERROR` would take the error away.
 
-use super::status::{events, is_of_loopback, state, tcp_state};
-use linux::socket;
+use super::status::{events, is_of_loopback, is_within_machine, state, tcp_state};
 use linux::socket_message::peek;
+use linux::{socket, socket_address as address};
 use nix::errno::Errno;
 use nix::poll::PollFlags;
 use std::os::fd::BorrowedFd;
@@ -18,9 +18,11 @@ pub fn of(copy: BorrowedFd<'_>) -> Option<Errno> {
         _ => size_of::<libc::sockaddr_in6>(),
     };
     // Unlike getpeername(2), this option tells the peer of a connection that has ended.
-    socket::option(copy, libc::SOL_SOCKET, libc::SO_PEERNAME, room).ok().filter(|to| is_of_loopback(to))?;
+    let to = socket::option(copy, libc::SOL_SOCKET, libc::SO_PEERNAME, room).ok()?;
     if number(libc::SOL_SOCKET, libc::SO_TYPE) == libc::SOCK_STREAM {
-        return of_tcp(copy);
+        let is_near = is_of_loopback(&to)
+            || is_within_machine(address::read(&socket::name(copy).ok()?)?, address::read(&to)?);
+        return of_tcp(copy).filter(|_| is_near);
     }
     let queues_errors = [
         (libc::IPPROTO_IP, libc::IP_RECVERR),
@@ -50,7 +52,7 @@ fn of_tcp(copy: BorrowedFd<'_>) -> Option<Errno> {
 }
 
 /// Whether the peer's FIN has come (`SOCK_DONE`, net/ipv4/tcp.c).
-fn has_received_its_end(copy: BorrowedFd<'_>) -> Result<bool, Errno> {
+pub fn has_received_its_end(copy: BorrowedFd<'_>) -> Result<bool, Errno> {
     let unread = socket::queued(copy, false)?;
     if unread == 0 {
         // The first 16 bytes of `struct tcp_zerocopy_receive` leave out the field that takes the error.

@@ -2,7 +2,7 @@
 
 use linux::{fd, socket, socket_address as address};
 use nix::poll::PollFlags;
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::os::fd::BorrowedFd;
 
 /// States of a TCP connection (include/net/tcp_states.h).
@@ -41,4 +41,9 @@ pub fn is_loopback(ip: IpAddr) -> bool {
 /// Whether a socket's own or its peer's address (`struct sockaddr`) is one of the loopback device, or none.
 pub fn is_of_loopback(name: &[u8]) -> bool {
     address::read(name).is_none_or(|address| is_loopback(address.ip()))
+}
+
+/// Whether a connection leads to the machine itself. The kernel takes a local destination for the source too.
+pub fn is_within_machine(local: SocketAddr, remote: SocketAddr) -> bool {
+    remote.ip().is_loopback() || remote.ip() == local.ip()
 }

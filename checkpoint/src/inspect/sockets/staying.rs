@@ -13,7 +13,7 @@ use linux::{socket, socket_address as address};
 use std::cell::LazyCell;
 use std::collections::{BTreeSet, HashMap};
 use std::net::SocketAddr;
-use std::os::fd::{AsFd, BorrowedFd};
+use std::os::fd::AsFd;
 
 /// The inode numbers of such Unix sockets in the tables of processes that move together. `with_common`: also of streams whose two ends
 /// these processes have, if others have one too.
@@ -52,6 +52,8 @@ struct Endpoints {
     local: SocketAddr,
     remote: Option<SocketAddr>,
     listens: bool,
+    /// The socket is being connected, or its connection has ended.
+    has_had_peer: bool,
 }
 
 impl Endpoints {
@@ -60,25 +62,27 @@ impl Endpoints {
         let copy = copy_of(pid, fd).ok().filter(|copy| !super::own_address::has(copy.as_fd()))?;
         let number = |name| socket::number(copy.as_fd(), libc::SOL_SOCKET, name).ok();
         let kind = number(libc::SO_TYPE)?;
-        let is_usual = is_usual_tcp(copy.as_fd()) || number(libc::SO_PROTOCOL) == Some(libc::IPPROTO_UDP);
+        let is_usual = matches!(number(libc::SO_PROTOCOL)?, libc::IPPROTO_TCP | libc::IPPROTO_UDP);
         Some(Endpoints {
             socket: Staying { ino, pid, fd, is_of_job: false },
             kind: (is_usual && kind != libc::SOCK_RAW).then_some(kind)?,
             local: address::read(&socket::name(copy.as_fd()).ok()?)?,
             remote: socket::peer_name(copy.as_fd()).ok().and_then(|name| address::read(&name)),
             listens: number(libc::SO_ACCEPTCONN) == Some(1),
+            has_had_peer: socket::option(copy.as_fd(), libc::SOL_SOCKET, libc::SO_PEERNAME, 2).is_ok(),
         })
     }
 
-    /// Whether the socket has an address that no sandbox has. A listener does not count: its job would come home for each client.
+    /// Whether a socket that does not listen has an address of no loopback device.
     fn is_beyond_loopback(&self) -> bool {
         !self.listens && [Some(self.local), self.remote].into_iter().flatten().any(|at| !is_loopback(at.ip()))
     }
 }
 
 /// The sockets of TCP and UDP that lead from these tables to other processes or machines. These are connections, and listeners that
-/// one of `relatives`, the other processes of the job, has too. `with_senders`: also sockets of UDP that may send to anybody.
-pub fn of_internet(tables: &[(i32, &FilesImage)], relatives: &[i32], with_senders: bool) -> Vec<Staying> {
+/// one of `relatives`, the other processes of the job, has too. Sockets of UDP go along unless a relative has them, or they are bound to a
+/// link. `with_udp`: none of them does that leads to others.
+pub fn of_internet(tables: &[(i32, &FilesImage)], relatives: &[i32], with_udp: bool) -> Vec<Staying> {
     let mut ours = Vec::new();
     for &(pid, files) in tables {
         ours.extend(
@@ -101,27 +105,23 @@ pub fn of_internet(tables: &[(i32, &FilesImage)], relatives: &[i32], with_sender
     let stays = |own: &Endpoints| {
         let is_shared = |one: &Endpoints| theirs.contains(&one.socket.ino);
         if own.kind == libc::SOCK_DGRAM {
-            let is_peer = |other: &Endpoints| {
-                other.kind == own.kind && other.remote.is_some_and(|to| to.port() == own.local.port())
+            let is_scoped =
+                [Some(own.local), own.remote].into_iter().flatten().any(|at| address::is_scoped(at.ip()));
+            let leads_out = || {
+                own.is_beyond_loopback()
+                    || own.remote.is_some_and(|to| serves(own.kind, to, &held) == Ok(true))
             };
-            let leads_out = || match own.remote {
-                Some(to) => serves(own.kind, to, &held) == Ok(true),
-                None => {
-                    with_senders
-                        && own.local.ip().is_unspecified()
-                        && own.local.port() != 0
-                        && !ours.iter().any(is_peer)
-                }
-            };
-            return (own.is_beyond_loopback() || leads_out()).then_some(false);
+            return (is_scoped || is_shared(own) || with_udp && leads_out()).then_some(is_shared(own));
         }
         let pair = other_end(own);
         // The two ends of a connection are never parted.
         if (own.listens || pair.is_some()) && (is_shared(own) || pair.is_some_and(is_shared)) {
             return Some(true);
         }
-        let is_known =
-            pair.is_some() || own.remote.is_none() || theirs.is_empty() && own.is_beyond_loopback();
+        if pair.is_some() || own.remote.is_none() && !own.has_had_peer {
+            return None;
+        }
+        let is_known = own.remote.is_none() || theirs.is_empty() && own.is_beyond_loopback();
         let all = (!is_known).then(|| all.as_ref()).flatten();
         match all.and_then(|all| all.other_end(all.get(own.socket.ino)?)) {
             Some(OtherEnd::Socket(other)) if theirs.contains(&other) => Some(true),
@@ -130,14 +130,6 @@ pub fn of_internet(tables: &[(i32, &FilesImage)], relatives: &[i32], with_sender
         }
     };
     ours.iter().filter_map(|own| Some(Staying { is_of_job: stays(own)?, ..own.socket })).collect()
-}
-
-/// Whether a socket is one of TCP whose reads wait for one byte, and whose close does not wait.
-fn is_usual_tcp(copy: BorrowedFd<'_>) -> bool {
-    let number = |name| socket::number(copy, libc::SOL_SOCKET, name);
-    let linger = socket::option(copy, libc::SOL_SOCKET, libc::SO_LINGER, size_of::<libc::linger>());
-    (number(libc::SO_PROTOCOL), number(libc::SO_RCVLOWAT)) == (Ok(libc::IPPROTO_TCP), Ok(1))
-        && linger.is_ok_and(|linger| linger.as_chunks().0.contains(&[0; 4]))
 }
 
 impl Sockets {

@@ -17,7 +17,7 @@ use super::{RestoreError, shell};
 use crate::holder::Held;
 use crate::image::sockets::{Ids, MAX_SOCKETS, Peer, SocketImage};
 use crate::image::{ConnectionsSupplement, FileKind, FilesImage, ProcessImage};
-pub use internet::socket_of;
+pub use internet::{packet, socket_of};
 use linux::act_as::{Impersonation, act_many};
 use linux::as_user::UserIds;
 use linux::socket_address as address;

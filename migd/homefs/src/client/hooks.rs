@@ -61,6 +61,9 @@ pub trait HostHooks: Send + Sync {
     /// Has home give these up, and waits for that, but not for long.
     fn tell_closes(&self) {}
 
+    /// Sends home what the guests have written to sockets. A request follows by which others can hear from them.
+    fn send_written(&self) {}
+
     /// Called before a write of the thread `tid` goes home that has nothing but this number, as a PID file has.
     fn writes_number(&self, _tid: i32, _number: i32) {}
 

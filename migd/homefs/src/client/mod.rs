@@ -163,6 +163,11 @@ impl HostView {
         self.cache.dentries.settle(self.cache.dentries.ticket())
     }
 
+    /// Whether [`HostView::settle_names`] would not wait.
+    pub fn are_names_settled(&self) -> bool {
+        self.cache.dentries.is_settled(self.cache.dentries.ticket())
+    }
+
     /// Notes that a signal has come from home. To be called in the order of home's messages.
     pub fn signal_comes(&self) {
         self.streams.signals.fetch_add(1, SeqCst);

@@ -126,6 +126,9 @@ pub fn await_turn(call: &Call<'_>) {
             view.await_pages(BESIDE_OTHERS);
         }
     }
+    if is_observable && call.may_wait {
+        view.hooks.send_written();
+    }
     // A close may end a flock(2) for which others wait. It may also be that of a killed guest, whose locks have to stay if it starts
     // again from a checkpoint.
     let has_untold = match header.opcode {

@@ -188,7 +188,7 @@ impl Home {
                 return Ok(());
             }
             let parent = self.resources.processes.parents_end();
-            let doors = self.resources.sockets.addresses.doors();
+            let doors = self.resources.sockets.doors(&self.job);
             let watched: Vec<_> = parent.into_iter().chain(doors.iter().map(|door| door.as_fd())).collect();
             self.job.inbox.wait(self.moves.keeping.room.wake_within(Duration::from_millis(200)), &watched)?;
         }

@@ -9,6 +9,7 @@ use crate::syscalls::hooks::{FrozenCall, SupervisorHooks};
 use crate::syscalls::policy::Differences;
 use homefs::{Hold, HostHooks, InterruptReply};
 use linux::path_call::PathCall;
+use net::mirror::Carrier;
 use std::io;
 use std::sync::{Arc, Weak, mpsc};
 use std::time::{Duration, Instant};
@@ -80,6 +81,10 @@ impl HostHooks for Shared {
         self.itself.upgrade().inspect(tell_closes);
     }
 
+    fn send_written(&self) {
+        self.resources.sockets.mirrors.catch_up();
+    }
+
     fn writes_number(&self, tid: i32, number: i32) {
         self.stay.await_deputy_of(number, tid);
     }
@@ -92,6 +97,31 @@ impl HostHooks for Shared {
 /// The hooks for the supervisor of the guest `pid` (its PID at home).
 pub fn of_guest(shared: &Arc<Shared>, pid: i32, is_confined: bool) -> Arc<dyn SupervisorHooks> {
     Arc::new(Hooks { shared: Arc::clone(shared), pid, is_confined })
+}
+
+/// Has home close the files, locks and addresses that the guests have closed, before a message of theirs.
+fn send_closes(shared: &Arc<Shared>) {
+    shared.stay.view.get().inspect(|view| view.send_closes());
+    if shared.has_untold_closes() {
+        tell_closes(shared);
+    }
+}
+
+/// The way home for the pump of mirrored sockets.
+pub fn carrier(shared: &Arc<Shared>) -> Arc<dyn Carrier> {
+    Arc::new(ToPump(Arc::downgrade(shared)))
+}
+
+struct ToPump(Weak<Shared>);
+
+impl Carrier for ToPump {
+    fn send_earlier_effects(&self) {
+        self.0.upgrade().inspect(send_closes);
+    }
+
+    fn send(&self, frame: Vec<u8>) {
+        let _ = self.0.upgrade().map(|shared| shared.stay.home.send_to_pump(frame));
+    }
 }
 
 /// Has home give up the locks and addresses that guests have closed. Another thread asks, as home may not answer during a freeze, and
@@ -131,10 +161,8 @@ impl Hooks {
 impl SupervisorHooks for Hooks {
     fn round_trip(&self, question: Parcel) -> io::Result<Reply> {
         if question.traits.is_visible {
-            self.shared.stay.view.get().inspect(|view| view.send_closes());
-            if self.shared.has_untold_closes() {
-                tell_closes(&self.shared);
-            }
+            send_closes(&self.shared);
+            self.shared.send_written();
         }
         let reply = self.shared.stay.home.ask(self.asker(), question);
         self.shared.stay.view.get().inspect(|view| _ = view.settle_names());

@@ -76,6 +76,9 @@ impl Host {
             self.stay.view.get().inspect(|view| view.send_closes());
             self.report_closes(false);
         }
+        if self.guests.known.len() == 1 {
+            self.shared.resources.sockets.mirrors.send_closes();
+        }
         self.stay.guests.lock().remove(&inside);
         let guest = self.guests.known.remove(at);
         self.reports.note_end(&guest);

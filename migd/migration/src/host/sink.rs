@@ -30,6 +30,9 @@ impl LinkSink for Sink {
                 }
                 Err(error) => tracing::warn!(%error, "a message of home's is not understood"),
             },
+            Channel::Sockets => {
+                self.0.stay.view.get().inspect(|view| self.0.resources.sockets.receive(view, body));
+            }
             Channel::Alive => {}
         }
     }
@@ -39,6 +42,7 @@ impl LinkSink for Sink {
         self.0.stay.home.credits.end();
         self.0.stay.home.page_streams.end(None, &why);
         self.0.stay.home.questions.lock().waiting.clear();
+        self.0.resources.sockets.mirrors.give_up();
         self.0.stay.sender.push(Event::Lost(why));
         // The main thread may be waiting for a frozen guest, and that guest for one of home's files.
         self.0.stay.view.get().inspect(|view| view.stop());

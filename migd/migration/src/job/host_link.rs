@@ -1,5 +1,6 @@
 //! A host as the home shepherd sees it: its link, and what arrives on it.
 
+use super::socket_link::SocketLink;
 use super::{Event, SILENCE_LIMIT};
 use crate::error::MoveError;
 use crate::inbox;
@@ -46,6 +47,8 @@ pub struct HostLink {
     /// The first process of the last welcome.
     welcomed: Arc<Mutex<Option<ProcessIds>>>,
     folders: Arc<OnceLock<Verdict>>,
+    /// The link as the pump of mirrored sockets uses it. `None`: the host is gone.
+    pub sockets: Option<Arc<SocketLink>>,
 }
 
 /// Requests of guests to their home, counted where they pass.
@@ -119,6 +122,7 @@ struct Sink {
     expected: Arc<Expected>,
     traffic: Arc<Traffic>,
     folders: Arc<OnceLock<Verdict>>,
+    sockets: Arc<SocketLink>,
     /// The reason that the host has given for ending the link.
     last_reason: Option<&'static str>,
 }
@@ -143,6 +147,8 @@ impl LinkSink for Sink {
                 Ok(message) => self.control(message),
                 Err(error) => tracing::warn!(%error, "a host's message is not understood"),
             },
+            Channel::Sockets if self.view.has_lost_data() => self.end_for_lost_data(),
+            Channel::Sockets => self.sockets.receive(&body),
             Channel::Alive => {}
         }
     }
@@ -181,10 +187,17 @@ impl Sink {
         self.view.take(self.connection.get()?.0, frame)
     }
 
+    fn end_for_lost_data(&mut self) {
+        self.last_reason = Some("it had gone on after a write that home could not make");
+        self.connection.get().into_iter().for_each(|(_, link)| link.close());
+    }
+
     fn control(&mut self, message: ToHome) {
         if self.view.has_lost_data() && (self.last_reason.is_some() || takes_writes_for_done(&message)) {
-            self.last_reason = Some("it had gone on after a write that home could not make");
-            return self.connection.get().into_iter().for_each(|(_, link)| link.close());
+            return self.end_for_lost_data();
+        }
+        if matches!(message, ToHome::Move(Step { kind: StepKind::Running, .. })) {
+            self.sockets.begin();
         }
         // The mark has to lie between the requests for files that came before it, and those that follow.
         if let ToHome::FrozenFiles(frozen_files) = &message {
@@ -262,8 +275,11 @@ impl HostLink {
             (Arc::<ImageQueue>::default(), Arc::<Credits>::default(), Arc::<Relay>::default());
         let (connected, folders) = (Arc::new(OnceLock::new()), Arc::new(OnceLock::new()));
         let (traffic, expected) = (Arc::<Traffic>::default(), Arc::<Expected>::default());
+        let sockets =
+            Arc::new(SocketLink::new(number, Arc::clone(view), sender.clone(), Arc::clone(&traffic)));
         let sink = Sink {
             number,
+            sockets: Arc::clone(&sockets),
             sender,
             view: Arc::clone(view),
             connection: Arc::clone(&connected),
@@ -280,6 +296,7 @@ impl HostLink {
             Link::connect(stream, config, name, SILENCE_LIMIT, Box::new(sink)).map_err(|e| down(&e))?;
         let connection = view.connect(Arc::new(LinkWire(link.clone(), Arc::clone(&traffic))));
         let _ = connected.set((connection, link.clone()));
+        sockets.set_link(link.clone());
         let (name, dial) = (node.name.clone(), Arc::new(dial));
         let again = Arc::clone(&dial);
         link.redial_by(Box::new(move || again.dial(PreambleKind::PageStream, redial_limit)));
@@ -287,6 +304,7 @@ impl HostLink {
             name,
             number,
             view_connection: connection,
+            sockets: Some(sockets),
             folders,
             link,
             queue,
@@ -308,6 +326,7 @@ impl HostLink {
             name: name.into(),
             number: 0,
             view_connection: 0,
+            sockets: None,
             folders: Arc::default(),
             link: Link::gone(),
             queue: Arc::default(),

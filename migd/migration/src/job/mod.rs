@@ -9,6 +9,7 @@ pub mod objects;
 pub mod record;
 pub mod rest;
 pub mod retained;
+pub mod socket_link;
 pub mod top;
 pub mod whole_job;
 

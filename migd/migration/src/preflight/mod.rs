@@ -191,21 +191,13 @@ fn look_at(pid: i32, to: &str, relatives: &[i32], node: &limits::NodeGroups) -> 
     Ok(Look { explanation, is_plain, connections })
 }
 
-fn tables_of(found: &Inventories) -> Vec<(i32, &FilesImage)> {
+pub(crate) fn tables_of(found: &Inventories) -> Vec<(i32, &FilesImage)> {
     found.iter().map(|(pid, inventory)| (*pid, &inventory.files)).collect()
 }
 
 /// Whether the processes have a socket of rtnetlink(7). Home has to answer its next question.
 fn asks_about_routes(found: &Inventories) -> bool {
     found.iter().flat_map(|(_, one)| &one.files.files).any(|file| file.kind == FileKind::RouteSocket)
-}
-
-/// Whether the processes have sockets that stay at home.
-pub(crate) fn leaves_sockets(found: &Inventories, relatives: &[i32]) -> bool {
-    let tables = tables_of(found);
-    asks_about_routes(found)
-        || !staying::among(&tables, true).is_empty()
-        || !staying::of_internet(&tables, relatives, false).is_empty()
 }
 
 /// Predicted time of a move of so much memory, ms. The freeze is a part of it.

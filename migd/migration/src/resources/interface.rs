@@ -60,6 +60,9 @@ pub trait HomeSide {
     /// Each turn of the main loop while the job is away.
     fn attend(&mut self, job: &mut Job) {}
 
+    /// The host is ordered to freeze the guests next, for their way home or to another host.
+    fn begin_freeze(&mut self) {}
+
     /// The guests are frozen on their way home, and their deputies are filled next.
     fn begin_return(&mut self) {}
 
@@ -115,6 +118,12 @@ pub trait HostSide: Handler {
 
     /// Takes the changes of [`HostSide::admit`] out of the image of a frozen guest.
     fn leave(&self, image: &mut ProcessImage) {}
+
+    /// The guests that were frozen for a move or a checkpoint run on here.
+    fn thaw(&self) {}
+
+    /// The frozen guests run elsewhere, and their copies here are ended next.
+    fn forget(&self) {}
 }
 
 /// A guest's question that has reached home.

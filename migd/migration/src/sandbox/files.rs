@@ -3,6 +3,7 @@
 //! A file that stays open at home is opened by its handle's name; every other file is made anew.
 
 use super::protocol::Member;
+use crate::resources::sockets::{mirror_key, socket_handle};
 use anyhow::{Context, Result, bail};
 use checkpoint::image::objects::ObjectKey;
 use checkpoint::image::sockets::SocketImage;
@@ -62,8 +63,10 @@ pub struct Sources<'a> {
 /// a question to home for each folder on the way, which is too much for thousands of files.
 pub fn have_names<'a>(tables: impl IntoIterator<Item = &'a FilesImage>) -> bool {
     const MOST: usize = 64;
-    let handle =
-        |file: &OpenFile| if let FileKind::Foreign { handle } = file.kind { Some(handle) } else { None };
+    let handle = |file: &OpenFile| match file.kind {
+        FileKind::Foreign { handle } if socket_handle(file).is_none() => Some(handle),
+        _ => None,
+    };
     // The processes of a script have most of their files in common, and each of these is opened once.
     let handles: BTreeSet<u64> =
         tables.into_iter().flat_map(|table| &table.files).filter_map(handle).collect();
@@ -299,7 +302,10 @@ fn open_named(file: &OpenFile, sources: Sources<'_>) -> Result<OwnedFd> {
 
 fn open_file(file: &OpenFile, sources: Sources<'_>) -> Result<OwnedFd> {
     match &file.kind {
-        FileKind::Foreign { handle } => open_foreign(file, *handle, sources),
+        FileKind::Foreign { handle } => match sources.objects.get(&mirror_key(*handle)) {
+            Some(&mirror) => take_mirror(file, mirror, sources.setup),
+            None => open_foreign(file, *handle, sources),
+        },
         FileKind::Twin { .. } => open_in_folder(file),
         FileKind::LocalDevice
         | FileKind::Pidfd { .. }
@@ -315,6 +321,13 @@ fn open_file(file: &OpenFile, sources: Sources<'_>) -> Result<OwnedFd> {
         FileKind::Proc { .. } => Ok(open("/dev/null", OFlag::O_RDONLY | OFlag::O_CLOEXEC, Mode::empty())?),
         _ => bail!("this kind of file cannot be made on another node"),
     }
+}
+
+/// Takes the mirror of a socket that stays at home, which PID 1 has under this number.
+fn take_mirror(file: &OpenFile, number: RawFd, setup: &Setup) -> Result<OwnedFd> {
+    let mirror = linux::fd::copy_of(setup.helper(), number)?;
+    fcntl(&mirror, FcntlArg::F_SETFL(flags_of(file) & OFlag::O_NONBLOCK))?;
+    Ok(mirror)
 }
 
 /// Opens a file that stays open at home.

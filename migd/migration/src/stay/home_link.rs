@@ -91,6 +91,11 @@ impl HomeLink {
         self.link_home()?.send(Channel::Control, body.map_err(io::Error::other)?)
     }
 
+    /// Sends a frame about mirrored sockets.
+    pub fn send_to_pump(&self, frame: Vec<u8>) -> io::Result<()> {
+        self.link_home()?.send(Channel::Sockets, frame)
+    }
+
     /// The link, for a message about the guests. It is closed first if they are lost for lack of memory.
     fn link_home(&self) -> io::Result<&Link> {
         let link = self.link.get().ok_or(io::ErrorKind::NotConnected)?;

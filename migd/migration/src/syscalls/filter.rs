@@ -10,7 +10,6 @@
 use super::confined;
 use super::policy::{self, MEMORY, Native, RULES, Rule, SPECIAL, When};
 use linux::seccomp::{ARCH_X86_64, Call};
-use net::options::CARRIED_OPTIONS;
 
 /// `struct sock_filter`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -254,16 +253,6 @@ impl Assembler {
                 }
                 return self.push(RET, 0, 0, ALLOW);
             }
-            When::SocketOption => {
-                for &(level, names) in CARRIED_OPTIONS {
-                    self.push(LD, 0, 0, low(1));
-                    let other = self.far(JEQ, level, false);
-                    self.push(LD, 0, 0, low(2));
-                    self.allow_if_in(names);
-                    told.push(self.jump());
-                    self.land(other, self.code.len());
-                }
-            }
             When::UnlessSelf(arg) => {
                 self.push(LD, 0, 0, low(arg));
                 self.allow_if(JEQ, self.own);
@@ -434,10 +423,6 @@ mod tests {
             (libc::SYS_socket, vec![libc::AF_UNIX as u64, 1, 0], true),
             (libc::SYS_socket, vec![libc::AF_INET as u64, 1, 0], false),
             (libc::SYS_sendto, vec![3, 0x1000, 5, 0, 0, 0], true),
-            (libc::SYS_setsockopt, vec![3, libc::SOL_SOCKET as u64, libc::SO_REUSEADDR as u64], true),
-            (libc::SYS_setsockopt, vec![3, libc::IPPROTO_TCP as u64, libc::TCP_NODELAY as u64], true),
-            (libc::SYS_setsockopt, vec![3, libc::IPPROTO_TCP as u64, libc::SO_REUSEPORT as u64], false),
-            (libc::SYS_setsockopt, vec![3, libc::SOL_SOCKET as u64, libc::SO_BINDTODEVICE as u64], false),
             (libc::SYS_sendto, vec![3, 0x1000, 5, 0, 0x7fff_0000_0000, 16], false),
             (libc::SYS_fallocate, vec![3, 8, 0, 4096], false),
         ] {

@@ -18,8 +18,8 @@ use What::{
     Relative, Retreat, Session, SetOption, Settings, Splice, Uring, Watch,
 };
 use When::{
-    Always, Device, DeviceRequest, HasAddress, In, Prlimit, Process, SharedFile, SocketOption, UnlessIs,
-    UnlessOwnProcess, UnlessSelf, UnlessSelfOrZero,
+    Always, Device, DeviceRequest, HasAddress, In, Prlimit, Process, SharedFile, UnlessIs, UnlessOwnProcess,
+    UnlessSelf, UnlessSelfOrZero,
 };
 use linux::proc::status::Status;
 use serde::{Deserialize, Serialize};
@@ -48,8 +48,6 @@ pub enum When {
     UnlessOwnProcess(u32),
     /// prlimit(2): if it asks about another process, or sets a limit (which would be lost on the way home).
     Prlimit,
-    /// setsockopt(2): unless the option is one of [`net::options::CARRIED_OPTIONS`].
-    SocketOption,
     /// mmap(2): if the mapping is shared and of a file.
     SharedFile,
     /// mknod(2): if this argument, the mode, is that of a device.
@@ -137,8 +135,12 @@ pub enum What {
     Queue,
     /// sync(2) or syncfs(2): see `resources::files::host::file_system::flush`.
     Flush,
-    /// setsockopt(2): native for [`net::options::CARRIED_OPTIONS`], else [`What::Retreat`].
+    /// setsockopt(2): [`What::Retreat`] unless moves carry the option. Home sets it too if the socket is a mirror.
     SetOption,
+    /// A question about a socket, which a mirror may not answer as its real socket does.
+    AskSocket,
+    /// accept(2): see `resources::sockets::host::accept`.
+    Accept,
     /// A call that is native unless its socket has stayed at home: see `resources::sockets::host::forwarded`.
     HomeSocket,
 }
@@ -319,7 +321,10 @@ impl Rule {
 
     /// Whether the call's first argument is a socket.
     pub fn names_socket(&self) -> bool {
-        matches!(self.what, What::Network | What::SetOption | What::HomeSocket) && self.nr != libc::SYS_socket
+        matches!(
+            self.what,
+            What::Network | What::SetOption | What::AskSocket | What::Accept | What::HomeSocket
+        ) && self.nr != libc::SYS_socket
     }
 }
 
@@ -335,7 +340,7 @@ pub const RULES: &[Rule] = rules! {
     "sendfile" libc::SYS_sendfile, Always, CopyBytes;
     "socket" libc::SYS_socket, UnlessIs(0, libc::AF_UNIX as u32), Network;
     "connect" libc::SYS_connect, Always, Network;
-    "accept" libc::SYS_accept, Always, HomeSocket;
+    "accept" libc::SYS_accept, Always, What::Accept;
     "sendto" libc::SYS_sendto, HasAddress(4), Network;
     "recvfrom" libc::SYS_recvfrom, Always, HomeSocket;
     "sendmsg" libc::SYS_sendmsg, Always, Network;
@@ -343,11 +348,11 @@ pub const RULES: &[Rule] = rules! {
     "shutdown" libc::SYS_shutdown, Always, HomeSocket;
     "bind" libc::SYS_bind, Always, Network;
     "listen" libc::SYS_listen, Always, Network;
-    "getsockname" libc::SYS_getsockname, Always, HomeSocket;
-    "getpeername" libc::SYS_getpeername, Always, HomeSocket;
+    "getsockname" libc::SYS_getsockname, Always, What::AskSocket;
+    "getpeername" libc::SYS_getpeername, Always, What::AskSocket;
     "socketpair" libc::SYS_socketpair, UnlessIs(0, libc::AF_UNIX as u32), Retreat;
-    "setsockopt" libc::SYS_setsockopt, SocketOption, SetOption;
-    "getsockopt" libc::SYS_getsockopt, Always, HomeSocket;
+    "setsockopt" libc::SYS_setsockopt, Always, SetOption;
+    "getsockopt" libc::SYS_getsockopt, Always, What::AskSocket;
     "clone" libc::SYS_clone, Process, Fork;
     "fork" libc::SYS_fork, Always, Fork;
     "vfork" libc::SYS_vfork, Always, Fork;
@@ -456,7 +461,7 @@ pub const RULES: &[Rule] = rules! {
     "move_pages" libc::SYS_move_pages, UnlessSelfOrZero(0), OwnThread(0);
     "timerfd_create" libc::SYS_timerfd_create, In(0, ALARMS), Retreat;
     "fallocate" libc::SYS_fallocate, In(1, FALLOCATE), Retreat;
-    "accept4" libc::SYS_accept4, Always, HomeSocket;
+    "accept4" libc::SYS_accept4, Always, What::Accept;
     "inotify_init1" libc::SYS_inotify_init1, Always, NewWatcher;
     "rt_tgsigqueueinfo" libc::SYS_rt_tgsigqueueinfo, UnlessSelf(0), Relative;
     "perf_event_open" libc::SYS_perf_event_open, Always, Retreat;

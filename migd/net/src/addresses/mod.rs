@@ -1,11 +1,12 @@
-//! Addresses of home's loopback device, and names of Unix sockets, that a job uses while it is away.
+//! Addresses of home's, and names of Unix sockets, that a job uses while it is away.
 //!
-//! For each of them a socket stands in at home. So no other program takes the address, and a client finds somebody who
-//! listens. The client brings the job home, where this very socket becomes the program's own, with the client in its
-//! queue.
+//! For each of them a socket stands in at home. So no other program takes the address, and a client finds somebody who listens. When the
+//! job comes home, this very socket becomes the program's own, with the clients in its queue. Until then they reach the job through
+//! [mirrors](crate::mirror), or else bring it home.
 
 mod files;
 
+use crate::datagrams::Sender;
 use crate::requests::{AddressRequest, Endpoint};
 use checkpoint::image::ProcessImage;
 use checkpoint::image::sockets::SocketImage;
@@ -22,7 +23,7 @@ use nix::sys::socket::{MsgFlags, recv};
 use nix::sys::stat::fstat;
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::{Ipv6Addr, SocketAddr};
+use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -74,6 +75,25 @@ fn key(kind: i32, name: &[u8], file: Option<u32>) -> Option<Key> {
         _ => Address::Internet(address::read(name).filter(|at| at.port() != 0)?),
     };
     Some((kind, family, at))
+}
+
+/// The key under which a socket's stand-in is held. connect(2) gives a socket of UDP one of the addresses to which it is bound.
+fn bound_as(held: &BTreeMap<Key, Vec<StandIn>>, own: Key) -> Key {
+    match own {
+        (libc::SOCK_DGRAM, family, Address::Internet(at)) if !held.contains_key(&own) => {
+            let any = if family == libc::AF_INET {
+                Ipv4Addr::UNSPECIFIED.into()
+            } else {
+                Ipv6Addr::UNSPECIFIED.into()
+            };
+            (libc::SOCK_DGRAM, family, Address::Internet(SocketAddr::new(any, at.port())))
+        }
+        own => own,
+    }
+}
+
+fn is_for_pump((kind, family, _): &Key) -> bool {
+    *kind == libc::SOCK_STREAM || *kind == libc::SOCK_DGRAM && *family != libc::AF_UNIX
 }
 
 fn key_of(image: &SocketImage) -> Option<Key> {
@@ -150,10 +170,11 @@ impl Addresses {
                 Reply::number(0)
             }
             AddressRequest::Release(names) => {
-                names
-                    .iter()
-                    .filter_map(|(kind, name)| key(*kind, name, None))
-                    .for_each(|key| _ = self.held.lock().remove(&key));
+                let mut held = self.held.lock();
+                for released in names.iter().filter_map(|(kind, name)| key(*kind, name, None)) {
+                    let released = bound_as(&held, released);
+                    held.remove(&released);
+                }
                 Reply::number(0)
             }
             AddressRequest::Device(asked) => {
@@ -164,6 +185,7 @@ impl Addresses {
                 let trial = socket::make(libc::AF_NETLINK, libc::SOCK_RAW, libc::NETLINK_ROUTE)?;
                 netdevice::bind(trial.as_fd(), *port).map(|()| Reply::number(0))?
             }
+            AddressRequest::IsHere(name) => Reply::number(socket::is_here(name)),
             AddressRequest::List => Reply { result: 0, bytes: all()? },
             AddressRequest::IsServed(endpoint) => Reply::number(self.is_served(endpoint)?),
         })
@@ -192,11 +214,10 @@ impl Addresses {
         }
     }
 
-    /// Gives an address of the job to a new socket, in the place of its stand-in. No other program can take it meanwhile.
-    pub fn pass_on(&self, kind: i32, name: &[u8], to: BorrowedFd<'_>) -> Option<()> {
-        let (key, mut held) = (key(kind, name, None)?, self.held.lock());
+    /// Gives an address of the job to a new socket of TCP, in the place of its stand-in. No other program can take it meanwhile.
+    pub fn pass_on(&self, name: &[u8], to: BorrowedFd<'_>) -> Option<()> {
+        let (key, mut held) = (key(libc::SOCK_STREAM, name, None)?, self.held.lock());
         let [StandIn { socket: old, .. }] = &held.get(&key)?[..] else { return None };
-        (kind == libc::SOCK_STREAM || !is_called(old)).then_some(())?;
         let both = [old.as_fd(), to];
         let shares = |one, is_on: i32| {
             socket::set_option(one, libc::SOL_SOCKET, libc::SO_REUSEADDR, &is_on.to_ne_bytes())
@@ -264,7 +285,7 @@ impl Addresses {
     }
 
     /// Removes what has gone along with the job.
-    fn discard_stale(&self) {
+    pub fn discard_stale(&self) {
         for ((kind, ..), all) in self.held.lock().iter_mut() {
             // The kernel has spread the clients over the sockets of one address, and does not tell how.
             let mut stale: usize = all.iter_mut().map(|stand_in| std::mem::take(&mut stand_in.stale)).sum();
@@ -282,8 +303,30 @@ impl Addresses {
         }
     }
 
-    /// Sockets at which a client may call. None for a while after one has.
-    pub fn doors(&self) -> Vec<Arc<OwnedFd>> {
+    /// The sockets whose callers the pump of [mirrors](crate::mirror) can pass on.
+    pub fn for_pump(&self) -> Vec<Arc<OwnedFd>> {
+        let held = self.held.lock();
+        held.iter()
+            .filter(|(key, _)| is_for_pump(key))
+            .flat_map(|(_, all)| all)
+            .map(|one| Arc::clone(&one.socket))
+            .collect()
+    }
+
+    /// The stand-in of a guest's socket of UDP, with the options of that, and the `struct sockaddr` to which it was bound.
+    pub fn of_sender(&self, sender: &Sender) -> Option<(Vec<u8>, Arc<OwnedFd>)> {
+        let held = self.held.lock();
+        let found @ (_, family, Address::Internet(at)) =
+            bound_as(&held, key(libc::SOCK_DGRAM, &sender.name, None)?)
+        else {
+            return None;
+        };
+        let socket = Arc::clone(&held.get(&found)?.first()?.socket);
+        sender.liken(socket.as_fd()).ok().and(address::write(family, at)).map(|bound| (bound, socket))
+    }
+
+    /// Sockets whose client would bring the job home. None for a while after one has called. `with_all`: the job has no mirrors.
+    pub fn doors(&self, with_all: bool) -> Vec<Arc<OwnedFd>> {
         if self.called.lock().is_some_and(|called| called.elapsed() < RETREAT_AGAIN) {
             return Vec::new();
         }
@@ -293,14 +336,15 @@ impl Addresses {
                 || socket::number(socket.as_fd(), libc::SOL_SOCKET, libc::SO_ACCEPTCONN) == Ok(1)
         };
         let held = self.held.lock();
-        let open = held.iter().flat_map(|(key, all)| all.iter().filter(|one| is_open(key.0, &one.socket)));
+        let doors = held.iter().filter(|(key, _)| with_all || !is_for_pump(key));
+        let open = doors.flat_map(|(key, all)| all.iter().filter(|one| is_open(key.0, &one.socket)));
         open.map(|one| Arc::clone(&one.socket)).collect()
     }
 
     /// The address at which a client has called since the last one.
-    pub fn caller(&self) -> Option<String> {
+    pub fn caller(&self, with_all: bool) -> Option<String> {
         self.discard_stale();
-        let doors = self.doors();
+        let doors = self.doors(with_all);
         let mut asked: Vec<PollFd<'_>> =
             doors.iter().map(|door| PollFd::new(door.as_fd(), PollFlags::POLLIN)).collect();
         if asked.is_empty() || poll(&mut asked, PollTimeout::ZERO) == Ok(0) {
@@ -319,7 +363,7 @@ impl Reserved for Addresses {
     fn take(&self, image: &SocketImage) -> Option<OwnedFd> {
         self.discard_stale();
         let mut held = self.held.lock();
-        let (key, is_unix) = (key_of(image)?, image.family == libc::AF_UNIX);
+        let (key, is_unix) = (bound_as(&held, key_of(image)?), image.family == libc::AF_UNIX);
         if is_unix && !image.can_be_called() {
             // A client gets its name anew: a stand-in that was connected could not serve in a second attempt.
             held.remove(&key);
@@ -335,6 +379,9 @@ impl Reserved for Addresses {
             return None;
         };
         stand_in.given = Some(count);
+        if !is_unix && image.peer_name.is_empty() && socket::peer_name(stand_in.socket.as_fd()).is_ok() {
+            crate::datagrams::connect(stand_in.socket.as_fd(), &image.name, &address::UNSPECIFIED).ok()?;
+        }
         if is_unix && image.kind == libc::SOCK_DGRAM {
             // The socket may still be connected with its old peer.
             socket::connect(stand_in.socket.as_fd(), &(libc::AF_UNSPEC as u16).to_ne_bytes()).ok()?;
@@ -396,12 +443,12 @@ mod tests {
         let taken = TcpListener::bind(at).expect_err("it is taken");
         assert_eq!(taken.kind(), std::io::ErrorKind::AddrInUse);
         assert_eq!(addresses.ask(&AddressRequest::Hold(endpoint(at.port()))).result, 0, "the job's own");
-        assert!(addresses.doors().is_empty(), "nobody can call yet, and poll(2) would not wait");
+        assert!(addresses.doors(true).is_empty(), "nobody can call yet, and poll(2) would not wait");
         assert_eq!(addresses.ask(&AddressRequest::Listen(endpoint(at.port()), 5)).result, 0);
         assert_eq!(addresses.ask(&AddressRequest::IsServed(endpoint(at.port()))).result, 0, "not by others");
-        assert_eq!(addresses.caller(), None);
+        assert_eq!(addresses.caller(true), None);
         let _client = TcpStream::connect(at).expect("somebody listens");
-        assert_eq!((addresses.caller(), addresses.caller()), (Some(at.to_string()), None));
+        assert_eq!((addresses.caller(true), addresses.caller(true)), (Some(at.to_string()), None));
     }
 
     #[test]

@@ -71,12 +71,16 @@ pub enum Channel {
     /// A round of a move's pages has been placed. The frame has the number of the move (u64) and that of the
     /// round (u32).
     Placed,
+    /// Packets between the pumps of mirrored sockets.
+    Sockets,
 }
 
 impl Channel {
     fn from_byte(byte: u8) -> Option<Channel> {
-        use Channel::{Alive, Control, Credit, Home, Image, Placed};
-        [Control, Home, Image, Credit, Alive, Placed].into_iter().find(|channel| *channel as u8 == byte)
+        use Channel::{Alive, Control, Credit, Home, Image, Placed, Sockets};
+        [Control, Home, Image, Credit, Alive, Placed, Sockets]
+            .into_iter()
+            .find(|channel| *channel as u8 == byte)
     }
 }
 

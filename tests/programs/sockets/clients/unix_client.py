@@ -8,7 +8,7 @@ def facts(name):
 def everything():
     connect("/srv/log", socket.SOCK_DGRAM).send(b"line;")
     return [facts(name) for name in ("/srv/server", "../server", "\0server")], [connect(name) for name in ("/srv/dead", "/srv/log", "/srv/jobs/job.py")]
-wanted = everything(); wait("0"); facts("/srv/server"); wait("1")
+wanted = everything(); wait("0"); facts("/srv/server"); connect("/srv/log", socket.SOCK_DGRAM); wait("1")
 held = connect("/srv/server"); print(everything() == wanted, wanted[0][0][0], *wanted[1])
 wait("2"); wait("3"); print(held.recv(99) == b"%d %d" % (os.getpid(), os.getuid()))
 try: held.recv(1)

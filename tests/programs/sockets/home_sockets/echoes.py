@@ -51,7 +51,7 @@ def by_edges(length):
 
 if os.fork() == 0:
     ours.close()
-    facts = lambda: (theirs.getsockname(), theirs.getpeername(), listener.getsockname(), os.fstat(theirs.fileno())[:3])
+    facts = lambda: (theirs.getsockname(), theirs.getpeername(), listener.getsockname(), os.fstat(theirs.fileno()).st_mode)
     wanted = facts()
     print(os.getpid(), file=open("pids", "w"), flush=True)
     for echo in itertools.cycle([by_send, by_sendmsg, by_write, by_edges]):

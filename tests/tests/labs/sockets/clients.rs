@@ -21,15 +21,9 @@ fn serve(lab: &Lab, node: &str) -> (Running, String) {
     (servers, address.into())
 }
 
-/// Starts a program that has `client`, and that has come home once for a connection before its step `0`.
+/// Starts a program that has `client`.
 fn start_client(lab: &Lab, address: &str, program: &str) -> Running {
-    let first = "import client; wait('first'); socket.create_connection(client.ECHO).close()";
-    let running = start(lab, &format!("sys.argv.append('{address}'); {first}\n{program}"));
-    await_step(lab, "first");
-    lab.migrate("away", "node2");
-    go_on(lab, "first");
-    expect_at(lab, "0", "node1");
-    running
+    start(lab, &format!("sys.argv.append('{address}'); import client\n{program}"))
 }
 
 const COMPARES: &str = r#"
@@ -71,6 +65,7 @@ fn no_move_loses_a_byte_or_repeats_a_connection() {
     let lab = still_lab!(3);
     let (_servers, address) = serve(&lab, "node3");
     let mut running = start_client(&lab, &address, TALKS);
+    await_step(&lab, "0");
     go_on(&lab, "0");
     let moves = setting("STORM_MOVES", 12);
     for node in ["node2", "node3", "node1", "node3"].into_iter().cycle().take(moves) {
@@ -103,18 +98,16 @@ fn owners_of_connections(lab: &Lab) -> String {
     lab.sh("node1", r#"awk '$3 ~ /:1B59$/ && $4 == "01" { print $8 }' /proc/net/tcp"#).ok()
 }
 
-/// Home cannot make these sockets anew, as the job would still have the old ones.
+/// Has a second descriptor of a socket, or has it in an epoll, before it connects it.
 const ENTANGLED: &str = include_str!("../../../programs/sockets/clients/entangled.py");
 
 #[test]
-fn a_socket_with_other_uses_is_connected_at_home() {
+fn a_socket_with_other_uses_is_connected_away() {
     let lab = still_lab!(3);
     let (_servers, address) = serve(&lab, "node3");
     let running = start_client(&lab, &address, ENTANGLED);
-    for step in ["0", "1"] {
-        move_at(&lab, step, "node1", "node2");
-    }
-    pass_at(&lab, "end", "node1");
+    tour(&lab, &["node2", "node3"]);
+    pass_at(&lab, "end", "node3");
     assert_eq!(running.end().ok(), "True 0\nTrue 1\n");
 }
 
@@ -131,7 +124,7 @@ fn a_socket_that_is_bound_is_connected_away_and_keeps_its_port() {
     assert_eq!(running.end().ok(), format!("True True 0 {}\n", libc::EADDRINUSE).repeat(4));
 }
 
-/// Its sockets are made on a host. Some come home unconnected, and home makes the others.
+/// Its sockets are made on a host. One comes home unconnected, and home makes the others.
 const KEPT_IN: &str = r#"
 def tries(one): print(one.connect_ex((sys.argv[1], 7001)), flush=True)
 wait("0"); bound = socket.socket(); bound.bind(("", 0)); saved = socket.socket()
@@ -151,7 +144,7 @@ fn a_firewall_knows_the_user_of_each_socket() {
         return skip("needs nftables");
     }
     let running = start(&lab, &format!("sys.argv.append('{address}'){KEPT_IN}"));
-    for (step, at, to) in [("0", "node1", "node2"), ("1", "node1", "node2"), ("2", "node2", "home")] {
+    for (step, at, to) in [("0", "node1", "node2"), ("1", "node2", "node3"), ("2", "node3", "home")] {
         move_at(&lab, step, at, to);
     }
     assert_eq!(running.end().ok(), format!("{}\n", libc::ECONNREFUSED).repeat(5));

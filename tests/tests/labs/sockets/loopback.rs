@@ -19,14 +19,14 @@ fn servers_and_clients_of_a_job_go_along() {
     move_at(&lab, "third", "node1", "node2");
     move_at(&lab, "fourth", "node2", "node3");
     expect_at(&lab, "fifth", "node3");
-    // Its ports are taken at home, and it comes home for a client there.
+    // Its ports are taken at home, and it serves a client there.
     let outsider = "import socket; port = int(open('/srv/jobs/port').read())\n\
                     try: socket.create_server(('127.0.0.1', port)); print('made')\n\
                     except OSError: print('taken')\n\
                     one = socket.create_connection(('127.0.0.1', port)); one.sendall(b'outsider'); print(one.recv(100))";
     let asked = lab.sh("node1", &format!("python3 -c \"{outsider}\"")).ok();
     assert_eq!(asked, "taken\nb'OUTSIDER'\n");
-    steps::pass_at(&lab, "fifth", "node1");
+    steps::pass_at(&lab, "fifth", "node3");
     let words = ["SECOND", "THIRD", "FOURTH"].map(|word| [word; 4].join(" ") + "\n").concat();
     let wanted = format!(
         "refused\nAddress already in use\n{words}b'datagram' 1\nb'last words' b''\n8 {{b'early'}}\nstatus 0\n"

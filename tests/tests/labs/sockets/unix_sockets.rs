@@ -25,7 +25,7 @@ client = socket.socket(socket.AF_UNIX); client.connect("theirs"); print(client.r
 "#;
 
 #[test]
-fn calls_between_a_job_and_others_bring_it_home() {
+fn a_job_and_programs_at_home_call_each_other_while_it_is_away() {
     let lab = still_lab!(3);
     let running = start(&lab, CALLED);
     let python = |code: &str| {
@@ -35,7 +35,10 @@ fn calls_between_a_job_and_others_bring_it_home() {
     };
     let server =
         lab.start("node1", &python(r#"one.bind("theirs"); one.listen(); one.accept()[0].send(b"hello")"#));
-    let leave = |step: usize| move_at(&lab, &format!("leave{step}"), "node1", "node2");
+    let leave = |step: usize| match step {
+        0 => move_at(&lab, "leave0", "node1", "node2"),
+        _ => pass_at(&lab, &format!("leave{step}"), "node2"),
+    };
     for (step, name) in ["door", "\\0door"].into_iter().enumerate() {
         leave(step);
         pass_at(&lab, &format!("listens{step}"), "node2");
@@ -44,7 +47,7 @@ fn calls_between_a_job_and_others_bring_it_home() {
     }
     lab.until("node1", "ss -lx | grep -w theirs");
     leave(2);
-    pass_at(&lab, "called", "node1");
+    pass_at(&lab, "called", "node2");
     assert_eq!(running.end().ok(), "b'hello'\n");
     server.end().ok();
 }

@@ -503,7 +503,7 @@ impl SourceNode for FromHome<'_> {
 
     fn read_sockets(&mut self, tree: &mut FrozenTree, images: &mut [ProcessImage]) -> Result<(), MoveError> {
         self.home.resources.address.depart(&self.pids, images)?;
-        self.with_outer_pids(images, |home, images| home.resources.sockets.leave_sockets(images))?;
+        self.with_outer_pids(images, |home, images| home.resources.sockets.leave_sockets(&home.job, images))?;
         let read = tree.read_sockets(images, Waiting::ListedAndLeft, Passed::Refused);
         read.map(drop).map_err(|error| MoveError::while_("reading its sockets", error))
     }
@@ -537,7 +537,8 @@ impl SourceNode for FromHome<'_> {
         let (ahead, target) = (self.ahead, self.target);
         *self.carried = self.with_outer_pids(images, |Home { resources, job, .. }, images| {
             resources.each().try_for_each(|resource| resource.hold(job, images))?;
-            let carried = resources.files.carry_out(job, images, objects, ahead)?;
+            let carried =
+                resources.files.carry_out(job, images, objects, ahead, &resources.sockets.mirrored)?;
             resources.each().try_for_each(|resource| resource.seal(job, target, images)).map(|()| carried)
         })?;
         if let Some(view) = &self.home.job.view {

@@ -174,6 +174,7 @@ impl Phases for Over<'_> {
         home.job.progress(self.move_state.id, "freezing", 0, 0);
         self.move_state.freezes();
         home.job.view.iter().for_each(|view| view.await_directories());
+        home.resources.each().for_each(|resource| resource.begin_freeze());
         let tops = home.job.tops();
         self.move_state.tell_source(home, self.source, StepKind::Freeze { tops })
     }

@@ -9,6 +9,7 @@ use super::objects::{self, Known};
 use crate::host::{Host, Next, STEP_LIMIT, hooks};
 use crate::preflight;
 use crate::resources::processes::cpu_time::CpuTime;
+use crate::resources::sockets::{mirror_key, socket_handle};
 use crate::resources::system::shield;
 use crate::sandbox::{self, Sandbox};
 use crate::stay::Event;
@@ -93,6 +94,8 @@ pub fn prepare(host: &mut Host) -> anyhow::Result<()> {
     host.arrival.clock_ahead_ns = offset(welcome.clocks_ns.0, here.0);
     sandbox.settle(&setup).context("making the guest's place")?;
     host.shared.resources.address.furnish(sandbox.init()).context("giving it its address")?;
+    let has_address = host.shared.resources.address.is_there();
+    host.shared.resources.sockets.mirrors.set_place(hooks::carrier(&host.shared), sandbox.init(), has_address);
     let group =
         LimitedGroup::make(welcome.limits, host.args.guest_group.as_deref(), &host.args.limited_group);
     sandbox.set_group(group.context("giving it the limits of its control group")?);
@@ -332,8 +335,10 @@ fn rebuild(host: &mut Host, epoch: u64) -> anyhow::Result<Vec<Built>> {
     let objects = receive_objects(&mut stream, &incoming.memory.pages.inbound.intake, &mut objects::give)
         .context("receiving what they share")?;
     host.origin.objects = Known::of(&objects).context("looking at what they share")?;
+    let mirrors = host.shared.resources.sockets.make_mirrors(&mut images)?;
+    let given = objects.files().map(|(image, file)| (image.key, file.as_fd()));
     let given: Vec<(ObjectKey, BorrowedFd<'_>)> =
-        objects.files().map(|(image, file)| (image.key, file.as_fd())).collect();
+        given.chain(mirrors.iter().map(|(handle, mirror)| (mirror_key(*handle), mirror.as_fd()))).collect();
     let numbers = sandbox.give(&given).context("handing on what they share")?;
     let numbers = objects.files().map(|(_, file)| file.as_raw_fd()).zip(numbers).collect();
     let is_new = |image: &ProcessImage| !incoming.tasks.pids.contains_key(&image.pid);
@@ -432,6 +437,7 @@ fn rebuild(host: &mut Host, epoch: u64) -> anyhow::Result<Vec<Built>> {
         sandbox.write_back().context("seeing to mapped files")?;
     }
     drop(same_cpu);
+    host.shared.resources.sockets.connect_mirrors(mirrors)?;
     let arrived: Vec<_> = family.0.iter().map(Tracee::process).zip(&images).collect();
     host.shared.resources.each().try_for_each(|resource| resource.arrive(&arrived))?;
     host.reports.cpu_time = CpuTime::of(&family.0, &images);
@@ -532,5 +538,7 @@ fn fill(
 
 /// Whether a process comes without sockets and locks, which home would hold for it.
 fn brings_nothing(image: &ProcessImage) -> bool {
-    image.files.files.iter().all(|file| file.kind != FileKind::MovingSocket && file.locks.is_empty())
+    image.files.files.iter().all(|file| {
+        file.kind != FileKind::MovingSocket && socket_handle(file).is_none() && file.locks.is_empty()
+    })
 }

@@ -78,6 +78,7 @@ fn take(epoch: u64, series: &mut Series, out: &mut Chunks<Serving<'_, '_>>) -> R
     let begun = Instant::now();
     let mut tree = host.guests.freeze_all().map_err(|error| MoveError::while_("freezing it", error))?;
     let taken = read_frozen(&mut host, epoch, &mut tree, series, &mut part);
+    host.shared.resources.each().for_each(|resource| resource.thaw());
     let thawed = tree.thaw();
     let freeze_us = begun.elapsed().as_micros() as u64;
     host.stay.thawed();

@@ -4,6 +4,7 @@ use super::{candidates, retained};
 use crate::error::MoveError;
 use crate::host::listen::NoStep;
 use crate::host::{Host, Next, STEP_LIMIT, hooks};
+use crate::resources::interface::HostSide;
 use crate::transfer::commit::{Order, SourceAction, SourceEvent};
 use crate::transfer::source::candidates::Candidate;
 use crate::transfer::source::precopy::Followable;
@@ -19,7 +20,7 @@ use checkpoint::inspect::{proc_files, tree};
 use checkpoint::restore::HomeVdso;
 use checkpoint::tracee::{Tracee, TraceeError};
 use linux::proc::status::Status;
-use std::collections::VecDeque;
+use std::collections::{HashMap, VecDeque};
 use std::io;
 use std::os::unix::ffi::OsStringExt;
 use std::sync::Arc;
@@ -77,6 +78,7 @@ pub fn as_source(host: &mut Host, epoch: u64, event: SourceEvent) -> anyhow::Res
                 SourceAction::Suspend => host.guests.kill(None, libc::SIGSTOP),
                 SourceAction::Discard if std::mem::take(&mut host.departing.may_come_back) => {
                     host.stay.handles.let_go();
+                    host.shared.resources.each().for_each(HostSide::forget);
                     if let Err(error) = retained::keep_memory(host) {
                         tracing::warn!("the memory of a guest that has gone home is not kept: {error:#}");
                         return Ok(Next::End(format!("its memory cannot be kept: {error:#}")));
@@ -189,6 +191,7 @@ fn run_on(host: &mut Host) -> anyhow::Result<()> {
         host.departing.frozen.take().map(FrozenTree::into_tids);
         return Err(error.context("giving the guests their files back"));
     }
+    host.shared.resources.each().for_each(HostSide::thaw);
     let result = host.departing.frozen.take().map_or(Ok(()), FrozenTree::thaw);
     host.stay.thawed();
     if let Some(leaving) = host.departing.leaving.take() {
@@ -379,10 +382,17 @@ impl SourceNode for FromHost<'_> {
             return Err(MoveError::failed("no checkpoint can hold its address"));
         }
         address.depart(&tree.pids(), images)?;
+        let (sockets, mut holders) = (&self.host.shared.resources.sockets, HashMap::new());
+        for (pid, image) in tree.pids().into_iter().zip(&mut *images) {
+            sockets.name_mirrors(pid, &mut image.files, &mut holders);
+        }
         let read = tree.read_sockets(images, waiting, passed);
         self.host.departing.backlog =
             read.map_err(|error| MoveError::while_("reading its sockets", error))?;
-        Ok(())
+        sockets.name_mirrors(std::process::id() as i32, tree.flight_mut(), &mut holders);
+        sockets
+            .freeze_mirrors(&holders)
+            .map_err(|error| MoveError::while_("sending what is in its sockets", error))
     }
 
     fn relations(&self) -> Option<Vec<Candidate>> {

@@ -143,6 +143,7 @@ impl Handler for OnHost {
             ),
             // A message to the socket's own peer is native in any job.
             What::Network if call.nr == libc::SYS_sendmsg && array_at(call, second) == Ok([0; 8]) => false,
+            What::Accept => matches!(socket_of(call)?, [libc::AF_INET | libc::AF_INET6, _]),
             What::Network => match socket_of(call)? {
                 [libc::AF_INET | libc::AF_INET6, _] if call.nr == libc::SYS_bind => {
                     let port =

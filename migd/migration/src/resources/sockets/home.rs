@@ -1,25 +1,31 @@
-//! Decides which sockets stay at home while their job is away ([`staying`]), and makes further ones.
+//! Keeps the sockets that stay at home while their job is away ([`super::staying`]), and makes further ones.
 
 use super::messages::SocketsStay;
+use super::staying::Staying;
 use crate::error::MoveError;
 use crate::job::deputies::Member;
 use crate::job::host_link::HostLink;
-use crate::job::{Job, Place};
+use crate::job::{Job, Place, no_view};
 use crate::preflight::{self, Inventories};
 use crate::resources::interface::{Answered, Asked, HomeSide};
+use crate::syscalls::errno_of;
 use api::Blocker;
-use checkpoint::image::{FileKind, ProcessImage};
-use checkpoint::inspect::sockets::staying;
+use checkpoint::image::sockets::SocketOption;
+use checkpoint::image::{FileKind, ProcessImage, codec};
+use checkpoint::tracee::Tracee;
 use homefs::{HandleKind, HomeView};
 use linux::netdevice;
 use linux::proc::status::Status;
 use net::addresses::Addresses;
-use net::forwarded;
+use net::mirror::home::RealSockets;
+use net::mirror::options;
 use net::requests::{AddressRequest, NewSocket, Question, SocketRequest};
+use net::{datagrams, forwarded};
 use nix::errno::Errno;
 use nix::sys::socket::getsockopt;
 use nix::sys::socket::sockopt::PeerCredentials;
-use std::os::fd::{AsFd, BorrowedFd};
+use std::collections::BTreeSet;
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::os::unix::ffi::OsStringExt;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -34,8 +40,13 @@ pub struct AtHome {
     pub is_client: bool,
     /// A freeze has found a connection that the look before it had not.
     connects_often: bool,
-    /// Sockets stay, so the guests need the filter that reports calls on them.
+    /// Home makes the calls on some sockets, so the guests need the filter that reports these.
     any_stay: bool,
+    /// The inode numbers of the sockets that get mirrors in the present move from home.
+    pub mirrored: BTreeSet<u64>,
+    real: RealSockets,
+    /// The clients of the job's listeners ring on its host.
+    are_doors_open: bool,
     /// The addresses that the job uses while it is away.
     pub addresses: Arc<Addresses>,
 }
@@ -52,7 +63,8 @@ fn leads_to_daemon(socket: BorrowedFd<'_>) -> bool {
 
 impl HomeSide for AtHome {
     fn prepare(&mut self, job: &Job, found: &Inventories) -> Result<(), MoveError> {
-        self.any_stay = preflight::leaves_sockets(found, &self.relatives);
+        self.any_stay =
+            !Staying::of(job, &preflight::tables_of(found), &self.relatives, true)?.forwarded.is_empty();
         if self.any_stay && job.has_checkpoints() {
             let what = "a socket to another process, which a job with checkpoints cannot use away; files and pipes it can";
             return Err(MoveError::Blocked(vec![Blocker { kind: "fd".into(), what: what.into() }]));
@@ -66,6 +78,7 @@ impl HomeSide for AtHome {
         if self.any_stay {
             target.notify(SocketsStay);
         }
+        target.sockets.iter().for_each(|link| link.expect(&self.real));
     }
 
     fn hold(&mut self, _: &Job, images: &[ProcessImage]) -> Result<(), MoveError> {
@@ -73,15 +86,56 @@ impl HomeSide for AtHome {
         Ok(())
     }
 
-    fn answer(&mut self, job: &mut Job, asked: &Asked<'_>) -> Option<Answered> {
-        Some(self.reply(job, asked, asked.question.open()?))
+    fn seal(&mut self, job: &Job, _: &HostLink, images: &[ProcessImage]) -> Result<(), MoveError> {
+        let view = job.view.as_ref().ok_or_else(no_view)?;
+        for file in images.iter().flat_map(|image| &image.files.files) {
+            if let Some(handle) = super::socket_handle(file).filter(|_| self.mirrored.contains(&file.stat.1))
+            {
+                self.real
+                    .add(view, handle)
+                    .map_err(|error| MoveError::while_("taking its sockets", error))?;
+            }
+        }
+        self.real.describe();
+        self.real.set_doors(self.addresses.for_pump(), false);
+        Ok(())
     }
 
-    /// Brings the job home if a program here calls one of its sockets.
+    fn answer(&mut self, job: &mut Job, asked: &Asked<'_>) -> Option<Answered> {
+        let question = asked.question.open()?;
+        let changes_doors = matches!(
+            question,
+            Question::Address(
+                AddressRequest::Hold(_) | AddressRequest::Listen(..) | AddressRequest::Release(_)
+            ) | Question::Connect(..)
+        );
+        let answered = self.reply(job, asked, question);
+        if changes_doors {
+            self.real.set_doors(self.addresses.for_pump(), self.are_doors_open);
+        }
+        Some(answered)
+    }
+
+    /// Lets clients ring on the host, and brings the job home for those that cannot.
     fn attend(&mut self, job: &mut Job) {
-        if let Some(at) = self.addresses.caller() {
+        let may_ring = matches!(job.place, Place::Away(_)) && !job.has_checkpoints();
+        if std::mem::replace(&mut self.are_doors_open, may_ring) != may_ring {
+            self.addresses.discard_stale();
+            self.real.set_doors(self.addresses.for_pump(), may_ring);
+        }
+        if let Some(at) = self.addresses.caller(job.has_checkpoints()) {
             job.retreat(format!("somebody calls at its address {at}"));
         }
+    }
+
+    fn begin_freeze(&mut self) {
+        self.are_doors_open = false;
+        self.real.set_doors(self.addresses.for_pump(), false);
+    }
+
+    fn refill(&mut self, _: &HomeView, _: &mut Tracee, _: &ProcessImage) -> Result<(), MoveError> {
+        let why = "a peer does not read what it has sent, and home may not make that socket's buffer larger (CAP_NET_ADMIN)";
+        self.real.write_all().map_err(|_| MoveError::Failed(why.into()))
     }
 
     fn stay_away(&mut self, _: &Job) {
@@ -89,11 +143,18 @@ impl HomeSide for AtHome {
     }
 
     fn release(&mut self, _: &mut Job) {
+        self.are_doors_open = false;
+        self.real.release();
         self.addresses.clear();
     }
 }
 
 impl AtHome {
+    /// The sockets whose client would bring the job home.
+    pub fn doors(&self, job: &Job) -> Vec<Arc<OwnedFd>> {
+        self.addresses.doors(job.has_checkpoints())
+    }
+
     fn reply(&mut self, job: &mut Job, asked: &Asked<'_>, question: Question) -> Answered {
         Ok(Some(match question {
             Question::Bind { thread, directory, endpoint } => {
@@ -129,22 +190,67 @@ impl AtHome {
                 asked.host.traffic.bytes.fetch_add(bytes as u64, Ordering::Relaxed);
                 reply
             }
-            Question::NewSocket(wanted) => self.make_socket(job, asked.view, &wanted)?,
+            Question::NewSocket(wanted) => {
+                let socket = self.make_socket(job, &wanted, forwarded::is_settable)?;
+                let handle = asked.view.add_handle(socket, HandleKind::Stream).map_err(|_| AT_HOME_ONLY)?;
+                self.any_stay = true;
+                Reply { result: 0, bytes: asked.view.handle_path(handle).into_os_string().into_vec() }
+            }
+            Question::Connect(wanted, peer) => self.connect(job, asked.view, &wanted, &peer)?,
+            // No checkpoint could take a datagram back.
+            Question::SendDatagram { .. } | Question::ConnectDatagrams { .. } if job.has_checkpoints() => {
+                return Err(AT_HOME_ONLY);
+            }
+            Question::SendDatagram { from, to, bytes, extras } => {
+                let (_, stand_in) = self.addresses.of_sender(&from).ok_or(AT_HOME_ONLY)?;
+                asked.host.traffic.bytes.fetch_add(bytes.len() as u64, Ordering::Relaxed);
+                Reply::number(datagrams::send(stand_in.as_fd(), to, &bytes, extras)? as i64)
+            }
+            Question::ConnectDatagrams { own, peer } => {
+                let (bound, stand_in) = self.addresses.of_sender(&own).ok_or(AT_HOME_ONLY)?;
+                Reply { result: 0, bytes: datagrams::connect(stand_in.as_fd(), &bound, &peer)? }
+            }
             Question::HasMultipath => Reply::number(
                 linux::socket::make(libc::AF_INET, libc::SOCK_STREAM, libc::IPPROTO_MPTCP).is_ok(),
             ),
         }))
     }
 
-    /// Has the guest's deputy make a socket, or else another one of the same user.
-    fn make_socket(&mut self, job: &mut Job, view: &HomeView, wanted: &NewSocket) -> Result<Reply, Errno> {
+    /// Makes the real socket of a guest's mirror, and connects it.
+    fn connect(
+        &mut self,
+        job: &mut Job,
+        view: &HomeView,
+        wanted: &NewSocket,
+        peer: &[u8],
+    ) -> Result<Reply, Errno> {
+        let is_stream = wanted.kind == libc::SOCK_STREAM && wanted.family != libc::AF_NETLINK;
+        let socket =
+            is_stream.then(|| self.make_socket(job, wanted, options::may_be_set)).ok_or(AT_HOME_ONLY)??;
+        if wanted.family != libc::AF_UNIX {
+            forwarded::connect(socket.as_fd(), peer)
+                .or_else(|errno| if errno == Errno::EINPROGRESS { Ok(()) } else { Err(errno) })?;
+        }
+        let handle = view.add_handle(socket, HandleKind::Stream).map_err(|_| AT_HOME_ONLY)?;
+        let description = self.real.add(view, handle).map_err(|_| AT_HOME_ONLY)?;
+        Ok(Reply { result: handle as i64, bytes: codec::encode(&description).map_err(|_| Errno::ENOMEM)? })
+    }
+
+    /// Has the guest's deputy make a socket, or else another one of the same user. `may_set` judges its options.
+    fn make_socket(
+        &mut self,
+        job: &mut Job,
+        wanted: &NewSocket,
+        may_set: fn(&SocketOption) -> bool,
+    ) -> Result<OwnedFd, Errno> {
         let NewSocket { family, kind, ref options, ref to, person, owner } = *wanted;
         let is_usual = matches!(
             (family, kind),
-            (libc::AF_INET | libc::AF_INET6 | libc::AF_UNIX, libc::SOCK_STREAM | libc::SOCK_DGRAM)
+            (libc::AF_INET | libc::AF_INET6 | libc::AF_UNIX, libc::SOCK_STREAM)
+                | (libc::AF_UNIX, libc::SOCK_DGRAM)
                 | (libc::AF_NETLINK, libc::SOCK_RAW | libc::SOCK_DGRAM)
         ) && to.len() <= size_of::<libc::sockaddr_un>()
-            && options.iter().all(forwarded::is_settable);
+            && options.iter().all(may_set);
         let has_checkpoints = job.has_checkpoints();
         let Place::Away(away) = &mut job.place else { return Err(Errno::EINTR) };
         // No checkpoint could have the socket.
@@ -170,43 +276,38 @@ impl AtHome {
             (socket, Reply { result: 0, .. }) => socket,
             // The server's queue is full, and the call may have to wait.
             (_, Reply { result, .. }) if result == -i64::from(libc::EAGAIN) => return Err(AT_HOME_ONLY),
-            (_, refused) => return Ok(refused),
+            (_, refused) => return Err(errno_of(refused.result)),
         };
         if family == libc::AF_NETLINK {
             close_old_sockets(job);
             netdevice::bind(socket.as_fd(), netdevice::port_of(to))?;
         }
         for option in options {
-            forwarded::set(socket.as_fd(), option).map_err(|_| AT_HOME_ONLY)?;
+            options::set(socket.as_fd(), option).map_err(|_| AT_HOME_ONLY)?;
         }
         if matches!(family, libc::AF_INET | libc::AF_INET6) && !to.is_empty() {
-            let passed = close_old_sockets(job).then(|| self.addresses.pass_on(kind, to, socket.as_fd()));
+            let passed = close_old_sockets(job).then(|| self.addresses.pass_on(to, socket.as_fd()));
             passed.flatten().ok_or(AT_HOME_ONLY)?;
         }
-        let handle = view.add_handle(socket, HandleKind::Stream).map_err(|_| AT_HOME_ONLY)?;
-
-        self.any_stay = true;
-        Ok(Reply { result: 0, bytes: view.handle_path(handle).into_os_string().into_vec() })
+        Ok(socket)
     }
 
     /// Has the sockets of frozen processes that stay be treated like pipes to others.
-    pub fn leave_sockets(&mut self, images: &mut [ProcessImage]) -> Result<(), MoveError> {
+    pub fn leave_sockets(&mut self, job: &Job, images: &mut [ProcessImage]) -> Result<(), MoveError> {
         let tables: Vec<_> = images.iter().map(|image| (image.pid, &image.files)).collect();
-        let AtHome { relatives, any_stay, is_client, connects_often, .. } = self;
-        let mut staying = staying::among(&tables, *any_stay);
-        let internet = staying::of_internet(&tables, relatives, *is_client && *any_stay);
+        let staying = Staying::of(job, &tables, &self.relatives, self.any_stay)?;
         // Workers connect just after their start, when the balancer moves them. The next attempt knows of these sockets.
-        if !*any_stay && staying.len() + internet.len() > 0 {
-            // The connections of a script are gone by then, and it has new ones in the next freeze.
-            *connects_often = internet.iter().any(|one| !one.is_of_job);
+        if !self.any_stay && !staying.forwarded.is_empty() {
+            // The sockets of a script are gone by then, and it has new ones in the next freeze.
+            self.connects_often = staying.forwards_to_others;
             return Err(MoveError::Unsettled);
         }
-        staying.extend(internet.iter().map(|one| one.ino));
         for file in images.iter_mut().flat_map(|image| &mut image.files.files) {
-            if matches!(file.kind, FileKind::Socket { .. }) && staying.contains(&file.stat.1) {
+            if matches!(file.kind, FileKind::Socket { .. }) && staying.has(file.stat.1) {
                 file.kind = FileKind::Pipe { internal: false };
             }
         }
+        self.mirrored = staying.mirrored;
         Ok(())
     }
 }

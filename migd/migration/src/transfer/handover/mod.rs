@@ -136,7 +136,7 @@ impl LinkSink for Sink {
             Channel::Image => self.queue.push(body),
             Channel::Credit => self.credits.taken(&body),
             Channel::Placed => self.credits.placed(&body),
-            Channel::Control | Channel::Home | Channel::Alive => {}
+            Channel::Control | Channel::Home | Channel::Sockets | Channel::Alive => {}
         }
     }
 

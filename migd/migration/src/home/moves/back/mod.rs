@@ -219,6 +219,7 @@ impl Phases for MoveHome {
     fn freeze(&mut self, home: &mut Home) -> Vec<HomeEvent> {
         home.job.progress(self.move_state.id, "freezing", 0, 0);
         home.job.view.iter().for_each(|view| view.await_directories());
+        home.resources.each().for_each(|resource| resource.begin_freeze());
         let tops = home.job.tops();
         self.move_state.freezes();
         let Place::Away(away) = std::mem::replace(&mut home.job.place, Place::Gone) else {

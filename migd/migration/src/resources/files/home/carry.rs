@@ -83,13 +83,14 @@ pub fn files_ahead(job: &Job) -> Option<(FilesImage, Ahead)> {
 impl AtHome {
     /// Registers every file that stays open at home, and writes the handles into the images. A file that
     /// several processes share has one handle, and a file that was registered `ahead` keeps its handle.
-    /// Objects are left out: they move with the processes.
+    /// Objects are left out: they move with the processes. `mirrored`: the inode numbers of sockets that get mirrors.
     pub fn carry_out(
         &mut self,
         job: &Job,
         images: &mut [ProcessImage],
         objects: &[Object],
         ahead: &Ahead,
+        mirrored: &BTreeSet<u64>,
     ) -> Result<Vec<Carried>, MoveError> {
         let moves =
             |file: &OpenFile| objects.iter().any(|object| object.image.key == (file.stat.0, file.stat.1));
@@ -141,6 +142,12 @@ impl AtHome {
                     view.leaves_at(handle, file.pos);
                 }
                 let part = match kind {
+                    HandleKind::Stream
+                        if file.stat.2 & libc::S_IFMT == libc::S_IFSOCK
+                            && mirrored.contains(&file.stat.1) =>
+                    {
+                        None
+                    }
                     HandleKind::Stream => Some(Part::Flags),
                     HandleKind::Regular { .. } if shared => Some(Part::Position),
                     HandleKind::Directory if shared => Some(Part::Listing),

@@ -8,7 +8,7 @@ pub mod mapped;
 mod shared;
 mod watches;
 
-pub use shared::{AtHome, shared_among};
+pub use shared::{AtHome, held_by_others, shared_among};
 
 use super::messages::Question;
 use crate::error::MoveError;

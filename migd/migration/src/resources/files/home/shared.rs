@@ -103,11 +103,21 @@ pub fn shared_among(
     family: &[(i32, &FilesImage)],
     is_wanted: impl Fn(&OpenFile, i32) -> bool,
 ) -> BTreeSet<(usize, u32)> {
+    held_by_others(family, |file, fd| {
+        matches!(file.kind, FileKind::Regular { .. } | FileKind::Directory) && is_wanted(file, fd)
+    })
+}
+
+/// Like [`shared_among`], for open files of any kind.
+pub fn held_by_others(
+    family: &[(i32, &FilesImage)],
+    is_wanted: impl Fn(&OpenFile, i32) -> bool,
+) -> BTreeSet<(usize, u32)> {
     let mut wanted: Vec<((u64, u64), Wanted)> = Vec::new();
     for (who, (_, files)) in family.iter().enumerate() {
         for fd in &files.fds {
             let Some(file) = files.files.get(fd.file as usize) else { continue };
-            if matches!(file.kind, FileKind::Regular { .. } | FileKind::Directory) && is_wanted(file, fd.fd) {
+            if is_wanted(file, fd.fd) {
                 wanted.push(((file.stat.0, file.stat.1), (who, fd.file, fd.fd)));
             }
         }

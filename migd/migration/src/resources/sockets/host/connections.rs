@@ -1,4 +1,4 @@
-//! New connections of guests to other machines, to programs at home, and to home's kernel.
+//! New sockets of guests for Unix datagrams to programs at home, and for questions to home's kernel.
 //!
 //! Only the call that connects tells that a socket leads out of the job. Home then makes a socket like it, which takes the
 //! place of the guest's own.
@@ -28,12 +28,12 @@ pub fn connect_through_home(
     guest: BorrowedFd<'_>,
 ) -> Option<Outcome> {
     let fd = call.args[0] as i32;
-    // Another thread may wait for the answer to a datagram already, and would never hear of the new socket.
-    let is_alone = || call.nr == libc::SYS_connect || proc::thread_count(call.tid) == 1;
     let old = pidfd_getfd(guest, fd).ok()?;
-    let wanted = describe(call, old.as_fd()).filter(|wanted| {
-        (wanted.family == libc::AF_NETLINK || is_alone()) && is_only_descriptor(calls, call.tid, fd)
-    })?;
+    let is_served = |wanted: &NewSocket| {
+        wanted.family == libc::AF_NETLINK || (wanted.family, wanted.kind) == (libc::AF_UNIX, libc::SOCK_DGRAM)
+    };
+    let wanted = describe(call, old.as_fd(), false)
+        .filter(|wanted| is_served(wanted) && is_only_descriptor(calls, call.tid, fd))?;
     let flags =
         process::info_of(call.tid, fd)?.flags as i32 & (libc::O_NONBLOCK | libc::O_CLOEXEC) | libc::O_RDWR;
     let mut sleep = Sleep::new(calls, call, None);
@@ -59,10 +59,7 @@ pub fn connect_through_home(
         drop(pinned);
         sleep.pause();
     }
-    match wanted.family {
-        libc::AF_NETLINK => devices::give_port_up(old),
-        _ => drop(old),
-    }
+    devices::give_port_up(old);
     Some(forwarded::on_home_socket(calls, call, name, guest))
 }
 
@@ -80,8 +77,8 @@ fn is_only_descriptor(calls: &Supervision, tid: i32, fd: i32) -> bool {
     own.is_some() && holders.count() == 1
 }
 
-/// Describes the socket of a call. `None`: it is in use already, or home cannot make its like.
-fn describe(call: &Call, copy: BorrowedFd<'_>) -> Option<NewSocket> {
+/// Describes the socket of a call. `None`: it is in use already, or home cannot make its like. `is_unbound`: its address does not count.
+pub fn describe(call: &Call, copy: BorrowedFd<'_>, is_unbound: bool) -> Option<NewSocket> {
     let (tid, number) = (call.tid, |name| socket::number(copy, libc::SOL_SOCKET, name).ok());
     let (family, kind, own) = (number(libc::SO_DOMAIN)?, number(libc::SO_TYPE)?, socket::name(copy).ok()?);
     let new =
@@ -92,15 +89,12 @@ fn describe(call: &Call, copy: BorrowedFd<'_>) -> Option<NewSocket> {
     }
     let is_plain = [libc::SOCK_STREAM, libc::SOCK_DGRAM].contains(&kind)
         && [0, libc::IPPROTO_TCP, libc::IPPROTO_UDP].contains(&number(libc::SO_PROTOCOL)?);
-    let has_address = own.iter().skip(size_of::<libc::sa_family_t>()).any(|&byte| byte != 0);
+    let has_address = !is_unbound && own.iter().skip(size_of::<libc::sa_family_t>()).any(|&byte| byte != 0);
     (is_plain && socket::peer_name(copy).is_err()).then_some(())?;
-    // A socket that only sends may get datagrams from other guests too, which would not find it at home.
-    let is_private =
-        || call.nr == libc::SYS_connect && number(libc::SO_ACCEPTCONN) == Some(0) && !is_unread();
     let to = match (family, has_address) {
         (libc::AF_UNIX, false) => unix::name_at_home(call)?,
         (_, false) => Vec::new(),
-        (libc::AF_INET | libc::AF_INET6, true) if is_private() => own,
+        (libc::AF_INET | libc::AF_INET6, true) if number(libc::SO_ACCEPTCONN) == Some(0) => own,
         _ => return None,
     };
     let usual = usual_options(tid, family, kind)?;

@@ -48,10 +48,14 @@ pub fn names_file_of_home(calls: &Supervision, call: &Call) -> bool {
 pub fn on_home_socket(calls: &Supervision, call: &Call, name: &str, guest: BorrowedFd<'_>) -> Outcome {
     // To ask the file itself takes two further threads.
     let named = homefs::handle_at(&link_of(call));
-    let handle = match named.map_or_else(|| descriptors::handle_of(guest, call.args[0]), Ok) {
-        Ok(handle) => handle,
-        Err(outcome) => return outcome,
-    };
+    match named.map_or_else(|| descriptors::handle_of(guest, call.args[0]), Ok) {
+        Ok(handle) => on_handle(calls, call, name, handle),
+        Err(outcome) => outcome,
+    }
+}
+
+/// Has home make a call on the socket that has a handle.
+pub fn on_handle(calls: &Supervision, call: &Call, name: &str, handle: u64) -> Outcome {
     let outcome = match Transfer::of(call) {
         Some(transfer) => transfers::transfer(calls, handle, transfer),
         None => ask_about_socket(calls, handle, call),

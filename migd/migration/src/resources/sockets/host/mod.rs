@@ -1,10 +1,15 @@
 //! The calls of guests on sockets.
 
+mod accept;
 mod connections;
 mod devices;
 mod forwarded;
 pub mod internet;
+mod late;
+mod mirrored;
+pub mod moves;
 mod transfers;
+mod udp;
 mod unix;
 
 use super::messages::SocketsStay;
@@ -13,20 +18,64 @@ use crate::stay::Stay;
 use crate::syscalls::caller::array_at;
 use crate::syscalls::hooks::SupervisorHooks;
 use crate::syscalls::policy::{Rule, What};
-use crate::syscalls::{Handler, Outcome, Supervision, Verdict, errno_of};
+use crate::syscalls::{Handler, Outcome, Supervision, Verdict, descriptors, errno_of};
+use anyhow::Context as _;
 use checkpoint::image::ProcessImage;
+use homefs::HostView;
+use late::LateFrames;
+use linux::fd::pidfd_getfd;
 use linux::seccomp::Call;
+use net::mirror::host::Mirrors;
 use net::own_addresses::OwnAddresses;
 use nix::errno::Errno;
 use nix::sched::{CloneFlags, setns};
 use std::fs::File;
 use std::io;
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+use std::sync::Arc;
 use std::time::Instant;
 use wire::parcel::Parcel;
 
-/// The addresses that home holds for the guests.
+/// The sockets of the guests that concern home.
 #[derive(Default)]
-pub struct OnHost(OwnAddresses);
+pub struct OnHost {
+    /// The addresses that home holds for the guests.
+    own: OwnAddresses,
+    pub mirrors: Mirrors,
+    late: Arc<LateFrames>,
+}
+
+impl OnHost {
+    /// Takes a frame of home's pump, in the link's thread.
+    pub fn receive(&self, view: &Arc<HostView>, frame: Vec<u8>) {
+        self.late.deliver(frame, view, &self.mirrors);
+    }
+
+    /// Decides about a call that binds, listens, connects or names a receiver.
+    fn on_network(&self, calls: &Supervision, call: &Call, name: &str, guest: BorrowedFd<'_>) -> Outcome {
+        match internet::decide(call, name, guest, &Context { calls, sockets: self }) {
+            Outcome::Retreat(reason)
+                if calls.hooks.lacks_sockets() && internet::needs_home_socket(&reason) =>
+            {
+                connections::connect_through_home(calls, call, name, guest)
+                    .unwrap_or(Outcome::Retreat(reason))
+            }
+            outcome => outcome,
+        }
+    }
+}
+
+/// What the decisions about addresses work with.
+pub struct Context<'a> {
+    calls: &'a Supervision,
+    sockets: &'a OnHost,
+}
+
+impl Context<'_> {
+    fn hooks(&self) -> &dyn SupervisorHooks {
+        &*self.calls.hooks
+    }
+}
 
 impl HostSide for OnHost {
     fn hear(&self, stay: &Stay, notice: &Parcel) {
@@ -36,16 +85,17 @@ impl HostSide for OnHost {
     }
 
     fn arrive(&self, guests: &[(i32, &ProcessImage)]) -> anyhow::Result<()> {
-        self.0.bring(guests.iter().copied());
-        Ok(())
+        self.own.bring(guests.iter().copied());
+        self.catch_for(guests).context("connecting its sockets of UDP")?;
+        self.know_listeners(guests).context("looking at its listening sockets")
     }
 
     fn has_untold_closes(&self) -> bool {
-        self.0.may_be_closed()
+        self.own.may_be_closed()
     }
 
     fn await_closes(&self, hooks: &dyn SupervisorHooks, _: Instant) {
-        let told = self.0.lock().release_closed().map(|release| hooks.tell(release.into()));
+        let told = self.own.lock().release_closed().map(|release| hooks.tell(release.into()));
         // The addresses are not locked meanwhile, as no answer comes if the guests leave.
         let _ = told.map(|()| hooks.ask(Parcel::barrier()));
     }
@@ -53,47 +103,68 @@ impl HostSide for OnHost {
     /// The next node learns the addresses from the images.
     fn report_closes(&self, are_frozen: bool, tell: &dyn Fn(Parcel)) {
         if !are_frozen {
-            self.0.release_closed(|release| tell(release.into()));
+            self.mirrors.send_closes();
+            self.own.release_closed(|release| tell(release.into()));
         }
+    }
+
+    fn thaw(&self) {
+        self.mirrors.thaw();
+    }
+
+    fn forget(&self) {
+        self.mirrors.clear();
     }
 }
 
 impl Handler for OnHost {
     fn screen(&self, calls: &Supervision, call: &Call, rule: &Rule) -> Option<Verdict> {
+        if rule.names_socket() && calls.hooks.lacks_sockets() && forwarded::names_file_of_home(calls, call) {
+            return Some(Verdict::Ask(What::HomeSocket));
+        }
+        let mirror = (rule.names_socket() && rule.what != What::HomeSocket)
+            .then(|| mirrored::of_call(call, &self.mirrors));
+        if let Some(verdict) =
+            mirror.flatten().and_then(|found| mirrored::screen(call, rule.what, found, &self.mirrors))
+        {
+            return Some(verdict);
+        }
         Some(match rule.what {
-            _ if rule.names_socket()
-                && calls.hooks.lacks_sockets()
-                && forwarded::names_file_of_home(calls, call) =>
-            {
-                Verdict::Ask(What::HomeSocket)
-            }
-            What::HomeSocket => Verdict::NATIVE,
+            What::HomeSocket | What::AskSocket => Verdict::NATIVE,
             What::SetOption if internet::carries_option(call) => Verdict::NATIVE,
             What::Network if internet::is_plainly_native(call) => Verdict::NATIVE,
-            What::Network => Verdict::Ask(What::Network),
+            What::Network | What::Accept => Verdict::Ask(rule.what),
             What::Ioctl if devices::is_asked_by(call) => Verdict::Ask(What::Ioctl),
             _ => return None,
         })
     }
 
     fn decide(&self, calls: &Supervision, call: &Call, what: What) -> Outcome {
-        calls.on_descriptor(call, |name, guest| {
-            let decide = || internet::decide(call, name, guest, &*calls.hooks, &self.0);
-            match what {
-                What::HomeSocket => forwarded::on_home_socket(calls, call, name, guest),
-                What::Ioctl => devices::on_net_device(calls, call, guest),
-                _ if call.nr == libc::SYS_bind => calls.once(call, decide),
-                _ => match decide() {
-                    Outcome::Retreat(reason)
-                        if calls.hooks.lacks_sockets() && internet::needs_home_socket(&reason) =>
-                    {
-                        connections::connect_through_home(calls, call, name, guest)
-                            .unwrap_or(Outcome::Retreat(reason))
-                    }
-                    outcome => outcome,
-                },
+        calls.on_descriptor(call, |name, guest| match what {
+            What::HomeSocket => forwarded::on_home_socket(calls, call, name, guest),
+            What::AskSocket => mirrored::of_call(call, &self.mirrors)
+                .map_or(Outcome::NATIVE, |found| forwarded::on_handle(calls, call, name, found.id)),
+            What::Accept => {
+                with_socket(call, guest, |copy| accept::accept(calls, call, copy.as_fd(), &self.mirrors))
             }
+            What::Ioctl => devices::on_net_device(calls, call, guest),
+            _ if call.nr == libc::SYS_bind => calls.once(call, || self.on_network(calls, call, name, guest)),
+            _ => self.on_network(calls, call, name, guest),
         })
+    }
+}
+
+/// Decides about a call by a copy of its first argument.
+fn with_socket(call: &Call, guest: BorrowedFd<'_>, decide: impl FnOnce(OwnedFd) -> Outcome) -> Outcome {
+    // A file of home's is no socket, and closing a copy of it may be a request that this process serves itself.
+    if descriptors::concerns_home(call) {
+        return Outcome::NATIVE;
+    }
+    match pidfd_getfd(guest, call.args[0] as i32) {
+        Ok(copy) => decide(copy),
+        Err(Errno::EMFILE | Errno::ENFILE) => Outcome::Again,
+        // The kernel gives the right error.
+        Err(_) => Outcome::NATIVE,
     }
 }
 

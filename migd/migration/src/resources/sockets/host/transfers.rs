@@ -7,6 +7,7 @@ use crate::syscalls::{Outcome, Supervision, errno_of};
 use linux::process_vm as memory;
 use linux::seccomp::{Answer, Call};
 use machine::process;
+use net::datagrams::Extras;
 use net::requests::{Question, Received, Sent, SocketRequest, Waited};
 use nix::errno::Errno;
 use wire::session::{AT_HOME_ONLY, Reply};
@@ -53,6 +54,8 @@ pub struct Transfer<'a> {
     buffers: Vec<[u64; 2]>,
     /// The place of the other side's address, or 0. For a send its length follows, and for a receive the place of that.
     peer: [u64; 2],
+    /// The place and the length of the control messages.
+    control: [u64; 2],
     /// The bytes of all buffers, and those that have been moved.
     length: u64,
     done: u64,
@@ -69,6 +72,12 @@ enum Next {
 impl Transfer<'_> {
     /// `None`: the call is of another kind, or sends more than bytes. Of several messages, only the first one is sent.
     pub fn of(call: &Call) -> Option<Transfer<'_>> {
+        Transfer::with_control(call)
+            .filter(|transfer| transfer.control[1] == 0 || call.nr == libc::SYS_recvmsg)
+    }
+
+    /// Like [`Transfer::of`], also for a call that sends control messages.
+    pub fn with_control(call: &Call) -> Option<Transfer<'_>> {
         let flags =
             call.args[if matches!(call.nr, libc::SYS_sendmsg | libc::SYS_recvmsg) { 2 } else { 3 }] as i32;
         let waits_for_all = if flags & libc::MSG_PEEK == 0 { libc::MSG_WAITALL } else { 0 };
@@ -80,24 +89,34 @@ impl Transfer<'_> {
             }
             _ => return None,
         };
-        let (buffers, peer) = match call.nr {
+        let (buffers, peer, control) = match call.nr {
             libc::SYS_sendto | libc::SYS_recvfrom => {
-                (vec![[call.args[1], call.args[2]]], [call.args[4], call.args[5]])
+                (vec![[call.args[1], call.args[2]]], [call.args[4], call.args[5]], [0; 2])
             }
             _ => match words_at(call, call.args[1], 6)?[..] {
-                [name, length, list, count @ 1..=1024, _, control]
-                    if control == 0 || call.nr == libc::SYS_recvmsg =>
-                {
+                [name, length, list, count @ 1..=1024, control_at, control] => {
                     let length =
                         if call.nr == libc::SYS_recvmsg { call.args[1] + NAME_LENGTH_AT } else { length };
-                    (words_at(call, list, 2 * count)?.as_chunks().0.to_vec(), [name, length])
+                    (
+                        words_at(call, list, 2 * count)?.as_chunks().0.to_vec(),
+                        [name, length],
+                        [control_at, control],
+                    )
                 }
                 _ => return None,
             },
         };
         let length = length_of(&buffers);
         let is_known = flags & !(known | libc::MSG_NOSIGNAL | libc::MSG_DONTWAIT) == 0;
-        (is_known && length < most).then_some(Transfer { call, flags, buffers, peer, length, done: 0 })
+        (is_known && length < most).then_some(Transfer {
+            call,
+            flags,
+            buffers,
+            peer,
+            control,
+            length,
+            done: 0,
+        })
     }
 
     fn sends(&self) -> bool {
@@ -114,15 +133,38 @@ impl Transfer<'_> {
         self.sends() || self.flags & libc::MSG_WAITALL != 0
     }
 
-    /// The request that sends the next bytes.
-    fn request(&self) -> Result<SocketRequest, Errno> {
-        let tid = self.call.tid;
+    /// The bytes and the extras of a call that sends one whole datagram to an address.
+    pub fn datagram(&self) -> Option<(Vec<u8>, Extras)> {
+        const MOST_CONTROL: u64 = 512;
+        let [at, length] = self.control;
+        (self.peer[0] != 0
+            && self.length <= MOST
+            && self.flags & libc::MSG_MORE == 0
+            && length <= MOST_CONTROL)
+            .then_some(())?;
+        let control = if length == 0 { Vec::new() } else { bytes_at(self.call, at, length as usize).ok()? };
+        self.next_bytes().ok().zip(Extras::read(&control))
+    }
+
+    /// The result of such a call, which home has made.
+    pub fn finish(&mut self, reply: Reply) -> Result<i64, Errno> {
+        self.advance(reply)
+            .map(|next| if let Next::End(result) = next { result as i64 } else { self.done as i64 })
+    }
+
+    fn next_bytes(&self) -> Result<Vec<u8>, Errno> {
         let mut bytes = Vec::new();
         for (address, length) in rest_of(&self.buffers, self.done, MOST) {
             let start = bytes.len();
             bytes.resize(start + length, 0);
-            memory::read(tid, address, &mut bytes[start..]).map_err(|_| AT_HOME_ONLY)?;
+            memory::read(self.call.tid, address, &mut bytes[start..]).map_err(|_| AT_HOME_ONLY)?;
         }
+        Ok(bytes)
+    }
+
+    /// The request that sends the next bytes.
+    fn request(&self) -> Result<SocketRequest, Errno> {
+        let (tid, bytes) = (self.call.tid, self.next_bytes()?);
         // A datagram may be put together by several calls.
         let is_all = self.length <= MOST && self.flags & libc::MSG_MORE == 0;
         match self.peer {

@@ -1,7 +1,7 @@
 //! Names of Unix sockets (unix(7)). Guests that talk to each other do so through this kernel, while home stands in for each
-//! name that they take (`migd/net/src/addresses/mod.rs`). A call to the socket of another program is made at home ([`super::forwarded`]).
+//! name that they take (`migd/net/src/addresses/mod.rs`). A stream to another program has its real socket at home ([`super::mirrored`]).
 
-use super::{receiver, refusal};
+use super::{Context, mirrored, receiver, refusal};
 use crate::sandbox::UNCOVERED;
 use crate::syscalls::caller::{bytes_at, person_of};
 use crate::syscalls::hooks::SupervisorHooks;
@@ -10,6 +10,7 @@ use crate::syscalls::{Outcome, program};
 use checkpoint::inspect::sockets::file_number;
 use linux::seccomp::{Answer, Call};
 use linux::{socket, socket_address as address};
+use net::mirror::Listener;
 use net::own_addresses::OwnAddresses;
 use net::requests::{AddressRequest, Endpoint, Question};
 use nix::errno::Errno;
@@ -25,9 +26,23 @@ pub fn decide(
     what: &str,
     copy: BorrowedFd<'_>,
     kind: i32,
-    hooks: &dyn SupervisorHooks,
-    own: &OwnAddresses,
+    context: &Context<'_>,
 ) -> Result<Outcome, Errno> {
+    let outcome = decide_by_name(call, what, copy, kind, context)?;
+    let leads_out =
+        matches!(outcome, Outcome::Retreat(_)) && (call.nr, kind) == (libc::SYS_connect, libc::SOCK_STREAM);
+    Ok(leads_out.then(|| mirrored::connect(call, copy, context)).flatten().unwrap_or(outcome))
+}
+
+/// Like [`decide`], but a call to the socket of another program is for home.
+fn decide_by_name(
+    call: &Call,
+    what: &str,
+    copy: BorrowedFd<'_>,
+    kind: i32,
+    context: &Context<'_>,
+) -> Result<Outcome, Errno> {
+    let (hooks, sockets) = (context.hooks(), context.sockets);
     let of = |name, file| Endpoint {
         kind,
         protocol: 0,
@@ -37,7 +52,13 @@ pub fn decide(
         person: person_of(call.tid),
     };
     if call.nr == libc::SYS_listen {
-        let request = AddressRequest::Listen(of(socket::name(copy)?, file_number(copy)), call.args[1] as i32);
+        let (name, file) = (socket::name(copy)?, file_number(copy));
+        if file.is_some()
+            && sockets.mirrors.know_listener(Listener::Unix { name: name.clone(), file }, copy).is_err()
+        {
+            return Ok(Outcome::Retreat(what.into()));
+        }
+        let request = AddressRequest::Listen(of(name, file), call.args[1] as i32);
         return Ok(Outcome::native_if(hooks.ask(Question::Address(request)), 0, what));
     }
     let endpoint = of(name_in(call)?, None);
@@ -53,7 +74,7 @@ pub fn decide(
     }
     let Some(path) = path else {
         return Ok(match binds {
-            true => bind_abstract(copy, endpoint, hooks, own),
+            true => bind_abstract(copy, endpoint, hooks, &sockets.own),
             false => Outcome::native_if(
                 hooks.ask(Question::Address(AddressRequest::IsServed(endpoint))),
                 0,

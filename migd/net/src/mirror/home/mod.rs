@@ -1,0 +1,292 @@
+//! Home's pump: the real sockets of a job that is away, and the listeners that stand in for its own.
+
+mod connection;
+mod datagrams;
+mod doors;
+mod overrides;
+mod peeking;
+
+use super::options::Defaults;
+use super::packets::{Datagram, Description, Id, Listener, ToHome, ToHost};
+use super::pump::{self, Carrier, Due, EDGES, Poller, Pump, Side, TURN};
+use checkpoint::image::codec;
+use checkpoint::image::sockets::SocketOption;
+use connection::{Connection, Read};
+use doors::Doors;
+use homefs::{HandleKind, HomeView};
+use nix::errno::Errno;
+use nix::sys::epoll::EpollFlags;
+use std::collections::{HashMap, VecDeque};
+use std::io;
+use std::os::fd::{AsFd, OwnedFd};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+pub use connection::can_be_mirrored;
+
+/// Time after which a way home that did not happen is asked for again.
+const RETREAT_AGAIN: Duration = Duration::from_secs(5);
+
+/// A host of the job, and what the pump needs of the home shepherd.
+pub trait Host: Carrier {
+    /// Tells this link from all others of the job.
+    fn number(&self) -> u64;
+    fn view(&self) -> &HomeView;
+    /// Asks for the way home.
+    fn retreat(&self, reason: &str);
+}
+
+/// The sockets at home that have mirrors.
+#[derive(Clone)]
+pub struct RealSockets(Arc<Pump<Sockets>>);
+
+impl Default for RealSockets {
+    fn default() -> RealSockets {
+        RealSockets(Pump::new(|poller| Sockets {
+            doors: Doors::new(Arc::clone(&poller)),
+            poller,
+            connections: HashMap::new(),
+            ready: VecDeque::new(),
+            stuck: HashMap::new(),
+            defaults: Defaults::default(),
+            host: None,
+            next_host: None,
+            outbox: Vec::new(),
+        }))
+    }
+}
+
+impl RealSockets {
+    /// Takes the socket of a handle, which stays open until the guests have closed its mirror.
+    pub fn add(&self, view: &HomeView, id: Id) -> io::Result<Description> {
+        self.0.change(|all| all.add(view, id))
+    }
+
+    /// Names the target of a move.
+    pub fn expect(&self, target: Arc<dyn Host>) {
+        self.0.change(|all| all.next_host = Some(target));
+    }
+
+    /// Tells that target which mirrors to make. From host to host, the source's pump has this done.
+    pub fn describe(&self) {
+        let (packets, target) = self.0.look(|all| (all.descriptions(), all.next_host.clone()));
+        target.inspect(|target| pump::send_all(&**target, &packets));
+    }
+
+    /// The guests run on the target. It gets all that they have not read on their last host.
+    pub fn begin(&self, number: u64) {
+        // The link's thread may have acted for a user last, and may start the pump's.
+        linux::rights::assume_own();
+        self.0.change(|all| {
+            let Some(host) = all.next_host.take_if(|next| next.number() == number) else { return };
+            (all.host, all.outbox) = (Some(host), Vec::new());
+            Vec::from_iter(all.connections.keys().copied()).into_iter().for_each(|id| all.attach(id));
+        });
+    }
+
+    /// Sets the sockets that hold the job's addresses. `are_open`: their clients ring on the host, and their datagrams go there. All that
+    /// was passed on before is sent when this returns.
+    pub fn set_doors(&self, sockets: Vec<Arc<OwnedFd>>, are_open: bool) {
+        self.0.change(|all| all.doors.set(sockets, are_open));
+        self.0.send(true);
+    }
+
+    /// Takes a frame from the link with this number.
+    pub fn receive(&self, number: u64, frame: &[u8]) -> io::Result<()> {
+        let packets: Vec<ToHome> = codec::decode(frame).map_err(io::Error::other)?;
+        linux::rights::assume_own();
+        self.0.change(|all| {
+            if let Some(host) = all.host.clone().filter(|host| host.number() == number) {
+                packets.into_iter().for_each(|packet| all.receive(&*host, packet));
+            }
+        });
+        Ok(())
+    }
+
+    /// Has the kernel take all that the guests have written. An error: a peer does not read, and the kernel grants no larger buffer.
+    pub fn write_all(&self) -> Result<(), Errno> {
+        self.0.change(|all| {
+            let Some(host) = all.host.clone() else { return Ok(()) };
+            all.connections.values_mut().try_for_each(|connection| connection.write_all(host.view()))
+        })
+    }
+
+    /// Gives all sockets back to their programs, which run at home again or have ended.
+    pub fn release(&self) {
+        self.0.change(|all| {
+            all.doors.set(Vec::new(), false);
+            let host = all.host.take();
+            for (_, connection) in all.connections.drain() {
+                all.poller.forget(connection.as_fd());
+                connection.release(host.as_ref().map(|host| host.view()));
+            }
+            (all.next_host, all.outbox, all.ready, all.stuck) = Default::default();
+        });
+    }
+}
+
+struct Sockets {
+    poller: Arc<Poller>,
+    connections: HashMap<Id, Connection>,
+    /// Connections that may have something to tell. Each is here once at most.
+    ready: VecDeque<Id>,
+    /// The keys of sockets that need the job at home, each with the time at which the pump asks for that again.
+    stuck: HashMap<Id, Instant>,
+    doors: Doors,
+    defaults: Defaults,
+    /// The host on which the guests run.
+    host: Option<Arc<dyn Host>>,
+    /// The target of the move that is under way.
+    next_host: Option<Arc<dyn Host>>,
+    outbox: Vec<ToHost>,
+}
+
+impl Sockets {
+    fn add(&mut self, view: &HomeView, id: Id) -> io::Result<Description> {
+        if let Some(known) = self.connections.get(&id) {
+            return Ok(known.describe());
+        }
+        let connection = Connection::of(view.handle_file(id).ok_or(Errno::EMFILE)?, &self.defaults)?;
+        view.keep_open(id);
+        Ok(self.connections.entry(id).or_insert(connection).describe())
+    }
+
+    fn descriptions(&self) -> Vec<ToHost> {
+        let open = self.connections.iter().filter(|(_, connection)| !connection.is_closed());
+        open.map(|(&id, connection)| ToHost::Describe(id, connection.describe())).collect()
+    }
+
+    fn attach(&mut self, id: Id) {
+        let Some(connection) = self.connections.get_mut(&id) else { return };
+        connection.attach();
+        if let Err(error) = self.poller.watch(connection.as_fd(), id, EDGES) {
+            self.host
+                .as_ref()
+                .inspect(|host| host.retreat(&format!("a socket that home cannot watch ({error})")));
+        }
+    }
+
+    fn receive(&mut self, host: &dyn Host, packet: ToHome) {
+        let id = match packet {
+            ToHome::Attach(id) => {
+                self.connections.get_mut(&id).into_iter().for_each(Connection::await_result);
+                return self.attach(id);
+            }
+            ToHome::Frozen => {
+                // This thread passes the image on next, and never waits for a link.
+                self.next_host.as_ref().inspect(|target| pump::send_all(&***target, &self.descriptions()));
+                return;
+            }
+            ToHome::Accept { ticket, listener, options } => {
+                let result = self.accept(host.view(), &listener, &options).map_err(|errno| errno as i32);
+                self.outbox.push(ToHost::Accepted { ticket, result });
+                return self.doors.listen_again(&listener);
+            }
+            ToHome::Datagram(Datagram { from, to, bytes }) => {
+                return self.doors.send(from, to, &bytes, &mut self.outbox);
+            }
+            ToHome::Unheard(listener) => return self.doors.listen_again(&listener),
+            ToHome::Data(id, _)
+            | ToHome::End(id)
+            | ToHome::Read(id, _)
+            | ToHome::SetOption(id, _)
+            | ToHome::TookError(id)
+            | ToHome::ReadsNoMore(id)
+            | ToHome::Close { id, .. } => id,
+        };
+        let Some(connection) = self.connections.get_mut(&id) else { return };
+        if connection.receive(packet) {
+            self.ready.push_back(id);
+        }
+        self.write(host.view(), id);
+    }
+
+    fn accept(
+        &mut self,
+        view: &HomeView,
+        at: &Listener,
+        options: &[SocketOption],
+    ) -> Result<(Id, Description, Vec<u8>), Errno> {
+        let (socket, peer) = self.doors.accept(at)?;
+        for option in options.iter().filter(|option| super::options::may_be_set(option)) {
+            // A connection that was reset refuses some.
+            let _ = super::options::set(socket.as_fd(), option);
+        }
+        let id = view.add_handle(socket, HandleKind::Stream).map_err(|_| Errno::ENFILE)?;
+        let Ok(description) = self.add(view, id) else {
+            view.keep_open(id);
+            view.let_close(id);
+            return Err(Errno::ECONNABORTED);
+        };
+        self.attach(id);
+        Ok((id, description, peer))
+    }
+
+    /// Asks for the way home, for the sake of the connection or door that has a key.
+    fn retreat(&mut self, key: u64, reason: &str) {
+        self.stuck.entry(key).or_insert_with(|| {
+            self.host.as_ref().inspect(|host| host.retreat(reason));
+            Instant::now() + RETREAT_AGAIN
+        });
+    }
+
+    /// Writes what a connection has room for, and ends it if that was all.
+    fn write(&mut self, view: &HomeView, id: Id) {
+        let Some(connection) = self.connections.get_mut(&id) else { return };
+        connection.write(id, view, &mut self.outbox);
+        if connection.is_over()
+            && let Some(connection) = self.connections.remove(&id)
+        {
+            self.poller.forget(connection.as_fd());
+            connection.close();
+            view.let_close(id);
+        }
+    }
+}
+
+impl Side for Sockets {
+    type Packet = ToHost;
+
+    fn note(&mut self, key: u64, events: EpollFlags) {
+        if key >= doors::FIRST_KEY {
+            self.doors.pass_on(key, &mut self.outbox).unwrap_or_else(|what| self.retreat(key, what));
+        } else if self.connections.get_mut(&key).is_some_and(|connection| connection.note(events)) {
+            self.ready.push_back(key);
+        }
+    }
+
+    fn work(&mut self) {
+        let Some(host) = self.host.clone() else { return self.ready.clear() };
+        for (id, _) in Vec::from_iter(self.stuck.extract_if(|_, due| *due <= Instant::now())) {
+            self.note(id, EpollFlags::empty());
+        }
+        let mut bytes = 0;
+        while bytes < TURN
+            && let Some(id) = self.ready.pop_front()
+        {
+            self.write(host.view(), id);
+            let Some(connection) = self.connections.get_mut(&id) else { continue };
+            match connection.read(id, &mut self.outbox) {
+                Read::All(count) => bytes += count,
+                Read::Some(count) => {
+                    bytes += count;
+                    self.ready.push_back(id);
+                }
+                Read::OnlyAtHome(what) => self.retreat(id, what),
+            }
+        }
+    }
+
+    fn next_turn(&self) -> Option<Due> {
+        if self.ready.is_empty() { self.stuck.values().min().copied().map(Due::At) } else { Some(Due::Now) }
+    }
+
+    fn outbox(&mut self) -> Option<(Vec<ToHost>, Arc<dyn Carrier>)> {
+        let packets = Some(std::mem::take(&mut self.outbox)).filter(|packets| !packets.is_empty())?;
+        Some((packets, self.host.clone()? as Arc<dyn Carrier>))
+    }
+
+    fn has_packets(&self) -> bool {
+        !self.outbox.is_empty()
+    }
+}

@@ -1,0 +1,245 @@
+//! A host's pump: the far ends of the guests' mirrors, and the bells of their listeners.
+
+mod bells;
+mod datagrams;
+mod forged;
+mod mirror;
+mod network;
+mod table;
+
+use super::options;
+use super::packets::{Description, Ends, Id, Listener, Stage, ToHome, ToHost};
+use super::pump::{Carrier, Pump};
+use checkpoint::image::codec;
+use checkpoint::image::sockets::SocketOption;
+use checkpoint::inspect::sockets::bells::is_bell;
+use linux::fd::events_now;
+use linux::{loopback, socket};
+use nix::errno::Errno;
+use nix::sys::stat::fstat;
+use nix::unistd::fchown;
+use std::io;
+use std::net::{IpAddr, SocketAddr};
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+use std::sync::{Arc, mpsc};
+use table::{Place, Table};
+
+/// A guest's socket that is a mirror.
+#[derive(Debug, Clone, Copy)]
+pub struct Found {
+    pub id: Id,
+    pub is_unix: bool,
+    /// The socket does not tell the names of the real one.
+    pub has_other_names: bool,
+}
+
+/// A connection for a guest's accept(2), and its peer's `struct sockaddr`.
+pub type Accepted = (OwnedFd, Vec<u8>);
+
+/// The mirrors of a sandbox.
+#[derive(Clone)]
+pub struct Mirrors(Arc<Pump<Table>>);
+
+impl Default for Mirrors {
+    fn default() -> Mirrors {
+        Mirrors(Pump::new(Table::new))
+    }
+}
+
+impl Mirrors {
+    /// Sets the way home, and the PID of a process in the sandbox's network. `has_address`: the job has an address of its own.
+    pub fn set_place(&self, home: Arc<dyn Carrier>, pid: i32, has_address: bool) {
+        self.0.change(|table| table.place = Some(Place { home, pid, has_address }));
+    }
+
+    /// Lets the guests' sockets have any address.
+    pub fn open_network(&self) -> Result<(), Errno> {
+        self.0.change(|table| table.network().map(drop))
+    }
+
+    /// Lets guests reach each other at an address of home's, from that same address.
+    pub fn add_address(&self, ip: IpAddr) -> Result<(), Errno> {
+        self.0.change(Table::network)?.within(|| loopback::add(ip))
+    }
+
+    /// Takes a frame from home.
+    pub fn receive(&self, frame: &[u8]) -> io::Result<()> {
+        let packets: Vec<ToHost> = codec::decode(frame).map_err(io::Error::other)?;
+        self.0.change(|table| packets.into_iter().for_each(|packet| table.receive(packet)));
+        Ok(())
+    }
+
+    /// Makes the socket for a mirror that home has described. `None`: it has not, so the socket has no mirror.
+    pub fn make(&self, id: Id) -> Option<Result<OwnedFd, Errno>> {
+        self.0.change(|table| {
+            let family = table.described.get(&id)?.ends.map_or(libc::AF_UNIX, |ends| ends.family);
+            Some(table.network().and_then(|network| network.socket(family, libc::SOCK_STREAM)))
+        })
+    }
+
+    /// Whether such a mirror will be connected.
+    pub fn is_connected(&self, id: Id) -> bool {
+        self.0.look(|table| {
+            table.described.get(&id).is_some_and(|it| matches!(it.stage, Stage::Open | Stage::Shut))
+        })
+    }
+
+    /// Connects the sockets that [`Mirrors::make`] has made. The guests' listeners must have their addresses by now.
+    pub fn arrive(&self, made: Vec<(Id, OwnedFd)>) -> Result<(), Errno> {
+        self.0.change(|table| {
+            let mut described = std::mem::take(&mut table.described);
+            made.into_iter().try_for_each(|(id, socket)| {
+                table.add_described(id, socket.as_fd(), &described.remove(&id).ok_or(Errno::ENOENT)?)
+            })
+        })
+    }
+
+    /// The mirror that has an inode number.
+    pub fn find(&self, inode: u64) -> Option<Found> {
+        self.0.look(|table| table.find(inode))
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.0.look(Table::is_empty)
+    }
+
+    /// Makes sure that home gets what connected sockets of UDP send to an address.
+    pub fn catch(&self, at: SocketAddr) -> Result<(), Errno> {
+        self.0.change(|table| table.catch(at))
+    }
+
+    /// Whether that is so.
+    pub fn catches(&self, at: SocketAddr) -> bool {
+        self.0.look(|table| table.catchers.addresses().any(|known| known == at))
+    }
+
+    /// Connects a guest's socket of UDP to the `struct sockaddr` of `peer`, from home's address `own`.
+    pub fn connect_datagrams(
+        &self,
+        socket: BorrowedFd<'_>,
+        name: &[u8],
+        own: IpAddr,
+        peer: SocketAddr,
+    ) -> Result<(), Errno> {
+        self.0.change(|table| {
+            table.catch(peer)?;
+            table.network()?.choose_source(own, peer.ip())?;
+            socket::connect(socket, name)
+        })
+    }
+
+    /// Whether a socket of the shepherd's has this port in the name of a peer. A guest may want that port.
+    pub fn has_far_port(&self, port: u16) -> bool {
+        self.0.look(|table| table.peers().any(|peer| peer.port() == port))
+    }
+
+    /// The options that a guest has set on a stream.
+    pub fn options_of(&self, socket: BorrowedFd<'_>) -> Result<Vec<SocketOption>, Errno> {
+        self.0.change(Table::network)?.options_of(socket)
+    }
+
+    /// Makes a guest's own socket the mirror of a real one, which home has connected or is connecting.
+    pub fn connect(
+        &self,
+        id: Id,
+        socket: BorrowedFd<'_>,
+        ends: Option<Ends>,
+        options: &[SocketOption],
+    ) -> Result<(), Errno> {
+        self.0.change(|table| {
+            table.close_inode(fstat(socket)?.st_ino);
+            let added = table.add(id, socket, ends, Stage::Connecting, options);
+            table.outbox.push(if added.is_ok() {
+                ToHome::Attach(id)
+            } else {
+                ToHome::Close { id, resets: true }
+            });
+            added
+        })
+    }
+
+    /// Has home set an option that the guest sets on a mirror.
+    pub fn set_option(&self, id: Id, option: SocketOption) {
+        self.0.change(|table| table.set_option(id, option));
+    }
+
+    /// Notes a Unix socket with a file that listens, or is about to.
+    pub fn know_listener(&self, listener: Listener, socket: BorrowedFd<'_>) -> Result<(), Errno> {
+        self.0.change(|table| table.network().map(|network| table.bells.know(listener, socket, &network)))
+    }
+
+    /// Takes the next client of a guest's listener, here or at home. `EAGAIN`: none waits.
+    pub fn accept(&self, socket: BorrowedFd<'_>, listener: &Listener) -> Result<Accepted, Errno> {
+        // All calls of accept(2) come here, so a connection that is seen under the lock is still there.
+        let (accepted, peer) = self.0.change(|table| {
+            if events_now(socket, libc::POLLIN as u16)? != libc::POLLIN as u16 {
+                return Err(Errno::EAGAIN);
+            }
+            let (accepted, peer) = socket::accept_from(socket)?;
+            if is_bell(&peer) {
+                table.bells.answer(listener);
+            }
+            Ok((accepted, peer))
+        })?;
+        if !is_bell(&peer) {
+            let owner = fstat(socket)?;
+            return fchown(&accepted, Some(owner.st_uid.into()), Some(owner.st_gid.into()))
+                .map(|()| (accepted, peer));
+        }
+        let (options, (tell, told)) = (self.options_of(socket).unwrap_or_default(), mpsc::channel());
+        self.0.change_and_send(|table| {
+            let ticket = table.await_accept(tell);
+            table.outbox.push(ToHome::Accept { ticket, listener: listener.clone(), options });
+        });
+        // The link is lost, or the guests have left.
+        told.recv().unwrap_or(Err(Errno::EAGAIN))
+    }
+
+    /// Sends home what the guests have written so far, as far as it has room. So no later message of theirs overtakes that.
+    pub fn catch_up(&self) {
+        if !self.is_empty() {
+            self.0.change_and_send(Table::catch_up);
+        }
+    }
+
+    /// Like [`Mirrors::catch_up`], after a guest has ended. Home gets all of the mirrors that this has closed.
+    pub fn send_closes(&self) {
+        if !self.is_empty() {
+            self.0.change_and_send(Table::close_all_closed);
+        }
+    }
+
+    /// Makes the real sockets complete: the guests are frozen. `copy` gives a descriptor of the mirror that has an inode number, or
+    /// `None` if no guest has it. From here on home hears of no close, as this copy of the guests may be ended.
+    pub fn freeze(&self, copy: impl FnMut(u64) -> Option<Result<OwnedFd, Errno>>) -> Result<(), Errno> {
+        self.0.change_and_send(|table| table.freeze(copy))
+    }
+
+    /// The guests run on.
+    pub fn thaw(&self) {
+        self.0.change(Table::thaw);
+    }
+
+    /// Ends all waits for home, which is lost.
+    pub fn give_up(&self) {
+        self.0.change(|table| table.accepting.clear());
+    }
+
+    /// Forgets all mirrors: the guests have left.
+    pub fn clear(&self) {
+        self.0.change(Table::clear);
+    }
+}
+
+/// Gives a new mirror the options and the owner of its real socket.
+fn liken(socket: BorrowedFd<'_>, description: &Description) -> Result<(), Errno> {
+    // The buffer at home decides how much the peer may send. A small one here would stall the far end's large segments.
+    let wanted =
+        description.options.iter().filter(|one| !options::is(one, libc::SOL_SOCKET, libc::SO_RCVBUF));
+    wanted.for_each(|option| _ = options::set(socket, option));
+    if description.stage == Stage::Shut {
+        socket::shutdown(socket, libc::SHUT_WR)?;
+    }
+    let (user, group) = description.owner;
+    fchown(socket, Some(user.into()), Some(group.into()))
+}

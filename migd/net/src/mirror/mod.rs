@@ -1,0 +1,27 @@
+//! Mirrors: sockets of home's that a guest uses at the speed of its host's kernel.
+//!
+//! Home keeps the real socket. The guest gets a socket of its sandbox with the same two addresses, the *mirror*, whose other end
+//! belongs to the host shepherd. A pump on either node copies the bytes across the link.
+//!
+//! ```text
+//! peer ── real socket ── home's pump ══ link ══ host's pump ── far end ── mirror ── guest
+//! ```
+//!
+//! The real socket is complete at each freeze, so a mirror is never moved, only made anew:
+//!
+//! - Home only peeks at what comes in. It takes bytes out when the host reports that the guest has read them.
+//! - In a freeze, the host sends all that the guests have written, and home's kernel takes it whatever the limit of its buffer.
+//! - Home accepts a connection only for a guest that is in accept(2). Until then a *bell*, a connection of the host shepherd's own,
+//!   makes the guest's listener readable.
+//!
+//! The same pumps carry the datagrams of UDP.
+
+pub mod home;
+pub mod host;
+pub mod options;
+mod packets;
+mod pump;
+mod unwritten;
+
+pub use packets::{Description, Ends, Id, Listener};
+pub use pump::Carrier;
