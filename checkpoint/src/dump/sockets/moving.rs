@@ -147,7 +147,8 @@ fn closed(sockets: Vec<SocketImage>, has_address: bool) -> Vec<SocketImage> {
 fn goes_along(socket: &SocketImage, has_address: bool) -> bool {
     if socket.family != libc::AF_UNIX {
         let is_scoped = |name: &[u8]| address::read(name).is_some_and(|at| address::is_scoped(at.ip()));
-        return socket.peer != Peer::Lost && (has_address || !is_scoped(&socket.name) && !is_scoped(&socket.peer_name));
+        return socket.peer != Peer::Lost
+            && (has_address || !is_scoped(&socket.name) && !is_scoped(&socket.peer_name));
     }
     !matches!(socket.peer, Peer::Server { .. })
 }

@@ -95,7 +95,11 @@ pub fn prepare(host: &mut Host) -> anyhow::Result<()> {
     sandbox.settle(&setup).context("making the guest's place")?;
     host.shared.resources.address.furnish(sandbox.init()).context("giving it its address")?;
     let has_address = host.shared.resources.address.is_there();
-    host.shared.resources.sockets.mirrors.set_place(hooks::carrier(&host.shared), sandbox.init(), has_address);
+    host.shared.resources.sockets.mirrors.set_place(
+        hooks::carrier(&host.shared),
+        sandbox.init(),
+        has_address,
+    );
     let group =
         LimitedGroup::make(welcome.limits, host.args.guest_group.as_deref(), &host.args.limited_group);
     sandbox.set_group(group.context("giving it the limits of its control group")?);

@@ -106,7 +106,11 @@ impl Table {
     pub fn catch(&mut self, at: SocketAddr) -> Result<(), Errno> {
         let network = self.network()?;
         // getaddrinfo(3) connects to port 0 to learn the source address.
-        if at.port() == 0 || self.place.as_ref().is_some_and(|place| place.has_address) { Ok(()) } else { self.catchers.add(at, &network, &self.poller, &mut self.outbox) }
+        if at.port() == 0 || self.place.as_ref().is_some_and(|place| place.has_address) {
+            Ok(())
+        } else {
+            self.catchers.add(at, &network, &self.poller, &mut self.outbox)
+        }
     }
 
     pub fn find(&self, inode: u64) -> Option<Found> {
