@@ -9,7 +9,7 @@ use std::net::{IpAddr, SocketAddr};
 pub struct OwnAddressImage {
     /// The address.
     pub ip: IpAddr,
-    /// The connections that processes have, each with the inode number of its [`super::FileKind::OwnConnection`].
+    /// The connections that processes have, by the rising inode numbers of their [`super::FileKind::OwnConnection`].
     pub connections: Vec<(u64, Connection)>,
     /// The connections that wait to be accepted, oldest first at each listener.
     pub unaccepted: Vec<Connection>,

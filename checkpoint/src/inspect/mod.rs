@@ -18,7 +18,7 @@ pub use descriptors::{
     urings, watches,
 };
 pub use memory::{mapped_files, mappings, objects, semaphores};
-pub(crate) use processes::parallel;
+pub use processes::parallel;
 pub use processes::{family, filters, limits, owners, process_settings, relations, shares, tree};
 
 use crate::image::{FileKind, FilesImage, OpenFile, ProcessImage, Vma};

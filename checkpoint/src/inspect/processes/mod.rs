@@ -5,7 +5,7 @@ pub mod family;
 pub mod filters;
 pub mod limits;
 pub mod owners;
-pub(crate) mod parallel;
+pub mod parallel;
 pub mod process_settings;
 pub mod relations;
 pub mod shares;

@@ -1,4 +1,4 @@
-//! Reads many files of `/proc` at the same time, as the kernel takes most of the time for each.
+//! Reads many files of `/proc`, or many sockets, at the same time, as the kernel takes most of the time for each.
 
 use linux::sched;
 use std::sync::OnceLock;

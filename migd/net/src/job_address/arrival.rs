@@ -6,9 +6,11 @@ use super::repair::{self, Tcp, ends_of};
 use super::segments::{Ends, Injector};
 use super::{AddressError, During, Network, Result};
 use checkpoint::image::{FileKind, OpenFile, ProcessImage};
+use checkpoint::inspect::parallel;
 use etherparse::TcpHeader;
 use std::borrow::Borrow;
 use std::collections::BTreeSet;
+use std::io;
 use std::net::IpAddr;
 use std::os::fd::{AsFd, OwnedFd};
 use std::sync::Arc;
@@ -43,14 +45,17 @@ impl Arrival {
 
         let is_connection = |file: &OpenFile| matches!(file.kind, FileKind::OwnConnection { .. });
         let mut sockets = copies(pids, images, is_connection).during("taking its sockets")?;
-        for (ino, connection) in &own.connections {
-            let socket = sockets.remove(ino).ok_or_else(|| unfit("has a connection of no process"))?;
-            Tcp(socket.as_fd()).rebuild(connection, &arrival.peer).during("rebuilding a connection")?;
-            arrival.connecting.extend(connection.is_opening.then(|| (socket, ends_of(connection))));
+        if !sockets.keys().eq(own.connections.iter().map(|(ino, _)| ino)) {
+            return Err(unfit("has other connections than its processes"));
         }
-        if !sockets.is_empty() {
-            return Err(unfit("lacks a connection"));
-        }
+        let rebuilt = parallel::over(&Vec::from_iter(&own.connections), |(ino, connection)| {
+            Tcp(sockets[ino].as_fd()).rebuild(connection, &arrival.peer)
+        });
+        rebuilt.into_iter().collect::<io::Result<()>>().during("rebuilding a connection")?;
+        let connecting = own.connections.iter().filter(|(_, connection)| connection.is_opening);
+        arrival.connecting.extend(
+            connecting.filter_map(|(ino, connection)| Some((sockets.remove(ino)?, ends_of(connection)))),
+        );
         if !own.unaccepted.is_empty() {
             let listening = images[0]
                 .borrow()

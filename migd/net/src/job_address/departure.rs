@@ -7,6 +7,7 @@ use super::segments::{Ends, Injector};
 use super::{AddressError, During, Network, Result};
 use checkpoint::image::own_address::{Connection, OwnAddressImage};
 use checkpoint::image::{FileKind, OpenFile, ProcessImage};
+use checkpoint::inspect::parallel;
 use checkpoint::inspect::sockets::internet::state;
 use checkpoint::inspect::sockets::own_address;
 use linux::fd::{pidfd_getfd, pidfd_open};
@@ -191,11 +192,20 @@ impl Departure {
             .take(&opening, &defaults, &mut self.unaccepted)
             .during("reading connections that wait to be accepted")?;
 
+        let is_left = || {
+            sock_diag::tcp_sockets(1 << state::SYN_RECV)
+                .map(|all| all.iter().any(|one| opening.contains(&ends(one))))
+        };
+        if !opening.is_empty() && is_left().during("listing its sockets")? {
+            return refused("more connections wait to be accepted than a listener's queue holds".into());
+        }
+
+        let read = parallel::over(&Vec::from_iter(&held), |(ino, socket)| {
+            Tcp(copies[ino].as_fd()).read(ends(socket), socket.shutdown & 1 != 0, &defaults)
+        });
         let mut connections = Vec::new();
-        for (&ino, socket) in &held {
-            let connection = Tcp(copies[&ino].as_fd())
-                .read(ends(socket), socket.shutdown & 1 != 0, &defaults)
-                .during("reading a connection")?;
+        for ((&ino, socket), connection) in held.iter().zip(read) {
+            let connection = connection.during("reading a connection")?;
             // The mark of an urgent byte hides the data behind it. The kernel's count has the FIN until a read has met that.
             if connection.incoming.next().wrapping_sub(connection.incoming.first) < socket.incoming {
                 return refused(format!("its connection with {} has urgent data", socket.remote()));

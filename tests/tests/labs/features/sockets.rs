@@ -99,5 +99,14 @@ pub const FEATURES: &[Feature] = &[
         Yes(CLIENTS, "no_move_loses_a_byte_or_repeats_a_connection"),
         "migrate: they stay open at home, and [new ones](internals/sockets.md#clients) are made there; not with `-A`. migckpt: with `--tcp-keep` they stay open until the image is restored (`connections_of_tcp_are_kept`), with `--tcp-close` they end, and the program is told of a reset (`connections_of_tcp_end`); refused always: TLS of the kernel, signed segments, memberships of multicast groups, UDP_CORK, UDP_ENCAP, errors to be told",
     ),
+    (
+        "TCP and UDP of a job with [an address of its own](addresses.md)",
+        Instead("refused with its network namespace"),
+        Yes(
+            "tests/tests/labs/sockets/own_address.rs",
+            "connections_in_each_state_outlast_moves_and_the_end_of_their_home",
+        ),
+        "they go along with the address, also to another home",
+    ),
     ("other sockets", Refused(DESCRIBE, "socket"), Refused(DESCRIBE, "socket"), ""),
 ];

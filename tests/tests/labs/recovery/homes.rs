@@ -10,8 +10,13 @@ const COUNTER: &str = r#"sh -c 'first=$(cut -d" " -f4 /proc/self/stat)
 
 /// A lab with a shared folder for everybody. `None`: its nodes have a file system that tells no watcher of changes.
 pub fn lab(nodes: u32) -> Option<Lab> {
+    lab_with(nodes, &[])
+}
+
+/// The same with further options of `moslab up`.
+pub fn lab_with(nodes: u32, options: &[&str]) -> Option<Lab> {
     systest::can_run_labs().then_some(())?;
-    let lab = Lab::still(nodes, &["--shared", "/data"]);
+    let lab = Lab::still(nodes, &[&["--shared", "/data"], options].concat());
     lab.sh("node1", "chmod 777 /data").ok();
     if !lab.sh("node1", "findmnt -n -t overlay,btrfs").stdout.is_empty() {
         systest::skip("no job gets another home where a file system tells no watcher of changes");

@@ -5,6 +5,7 @@ use systest::lab::{Lab, Running};
 
 const SERVER: &str = include_str!("../../../programs/sockets/own_address/server.py");
 const CLIENT: &str = include_str!("../../../programs/sockets/own_address/client.py");
+const STOPPED_MOVE: &str = "migrate --stop job:s node2";
 const NODES: [&str; 3] = ["node1", "node2", "node3"];
 
 /// A lab of three nodes, and an address for a job.
@@ -77,9 +78,8 @@ impl Site {
     }
 
     /// Begins a move in which the job is frozen for seconds, and returns when its namespace at home is closed.
-    fn freeze(&self) -> Running {
-        let (pid, moving) =
-            (self.lab.await_job("node1", "s"), self.lab.start("node1", "migrate --stop job:s node2"));
+    fn freeze(&self, command: &str) -> Running {
+        let (pid, moving) = (self.lab.await_job("node1", "s"), self.lab.start("node1", command));
         self.lab.until("node1", &format!("nsenter -n -t {pid} ip link show mos0 | grep NOARP"));
         moving
     }
@@ -161,16 +161,37 @@ fn a_move_that_fails_in_its_freeze_leaves_the_address_where_it_was() {
     site.lab.sh("node1", "truncate -s 200M /data/ballast").ok();
     site.serve();
     let talking = site.client("node3", "talk");
-    let moving = site.freeze();
+    let moving = site.freeze(STOPPED_MOVE);
     site.lab.kill_home_shepherd(site.lab.await_job("node1", "s"));
     assert_ne!(moving.end().status, 0);
 
     let waiting = site.client("node3", "states");
-    let moving = site.freeze();
+    let moving = site.freeze(STOPPED_MOVE);
     site.lab.kill_host_shepherds("node2");
     assert_ne!(moving.end().status, 0);
     site.await_clean(&NODES[1..]);
     assert_eq!(site.answering(), ["node1"]);
+    site.finish([talking, waiting]);
+    site.await_clean(&NODES);
+}
+
+#[test]
+fn a_change_of_home_that_fails_in_its_freeze_leaves_the_address_where_it_was() {
+    let Some(site) = homes::lab_with(3, &["--bandwidth", "100mbit"]).map(Site::of) else { return };
+    site.serve();
+    // The job's own folder goes along in the freeze.
+    site.lab.sh("node1", "cd /tmp/mosrun-* && head -c 200M /dev/urandom >scratch").ok();
+    let (talking, rehome) = (site.client("node3", "talk"), "mosctl rehome job:s node2");
+    let moving = site.freeze(rehome);
+    site.lab.sh("node1", "kill -9 $(pgrep -f '^[^ ]*migckpt hand-over')").ok();
+    assert_ne!(moving.end().status, 0);
+
+    let waiting = site.client("node3", "states");
+    let moving = site.freeze(rehome);
+    site.lab.verb("partition", &["node2"]).ok();
+    assert_ne!(moving.end().status, 0);
+    assert_eq!(site.answering(), ["node1"]);
+    site.lab.verb("heal", &[]).ok();
     site.finish([talking, waiting]);
     site.await_clean(&NODES);
 }
@@ -238,6 +259,9 @@ fn what_cannot_have_an_address_or_take_it_along_is_refused() {
     lab.sh("node3", &format!("ip address add {}210/24 dev eth0", site.network)).ok();
     lab.sh("node1", &with("210")).fails(125, "another machine has it");
     lab.sh("node3", &with("210")).fails(125, "is the node's own address");
+    let local =
+        "echo nameserver 127.0.0.53 >/srv/resolv.conf; mount --bind /srv/resolv.conf /etc/resolv.conf";
+    lab.sh("node2", &format!("{local}; {}", with("200"))).fails(125, "it could look up no name");
     site.await_clean(&NODES);
 
     lab.sh("node1", &site.mosrun("sh -c 'sleep 600 & echo $! >child; wait'")).ok();
