@@ -1,5 +1,5 @@
 // Ranks pass blocks of growing size round a ring and sum them up, until the file `end` is there. Each checks all that it gets, and
-// writes its PID to the file rankN after the first round.
+// writes its PID to the file rankN after the first round. They pause after each round, unless the file `hurry` is there.
 #include <mpi.h>
 #include <stdio.h>
 #include <unistd.h>
@@ -8,7 +8,7 @@ enum { LONGEST = 1 << 15 };
 static long sent[LONGEST], got[LONGEST];
 
 int main(int argc, char **argv) {
-  int rank, size, ends = 0, wrong = 0, any_wrong;
+  int rank, size, ends = 0, wrong = 0, any_wrong, pause_us = access("hurry", F_OK) == 0 ? 0 : 5000;
   MPI_Init(&argc, &argv);
   MPI_Comm all = MPI_COMM_WORLD;
   MPI_Comm_rank(all, &rank);
@@ -29,7 +29,7 @@ int main(int argc, char **argv) {
       fprintf(file, "%d\n", getpid());
       fclose(file);
     }
-    usleep(5000);
+    usleep(pause_us);
     ends = rank == 0 && access("end", F_OK) == 0;
     MPI_Bcast(&ends, 1, MPI_INT, 0, all);
   }

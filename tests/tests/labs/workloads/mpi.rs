@@ -77,6 +77,11 @@ fn a_job_of_open_mpi_moves_whole() {
     moves_whole(&lab_with!("/usr/bin/mpicc.openmpi"), "openmpi");
 }
 
+#[test]
+fn a_job_of_mpich_moves_whole() {
+    moves_whole(&lab_with!("/usr/bin/mpicc.mpich"), "mpich");
+}
+
 /// The messages between the ranks lie in shared memory, which has changed since the checkpoint.
 fn goes_on_from_a_checkpoint(lab: &Lab, library: &str) {
     let (job, _) =
@@ -145,6 +150,22 @@ fn ranks_are_placed_at_their_start() {
     lab.set("balance=on");
     let (job, ranks) = start_ring(&lab, "openmpi", "--spread", 6);
     wait_until("ranks on all nodes", || BTreeSet::from_iter(places(&lab, &ranks)).len() == NODES.len());
+    finish(&lab, job);
+}
+
+#[test]
+fn the_balancer_does_not_part_ranks_that_talk_all_the_time() {
+    let lab = lab_with!("/usr/bin/mpicc.openmpi");
+    lab.put("jobs/hurry", "");
+    let (job, ranks) = start_ring(&lab, "openmpi", "--spread", 2);
+    for pid in &ranks {
+        lab.until("node1", &format!("migrate {pid} node1"));
+    }
+    // The balancer would like to move them.
+    lab.sh("node1", "mosctl setspeed 2000 && mosctl policy set balance=true").ok();
+    lab.await_log("it talks to other processes of its job");
+    let places = places(&lab, &ranks);
+    assert_eq!(places[0], places[1]);
     finish(&lab, job);
 }
 
