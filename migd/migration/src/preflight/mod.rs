@@ -196,7 +196,7 @@ pub(crate) fn tables_of(found: &Inventories) -> Vec<(i32, &FilesImage)> {
 }
 
 /// Whether the processes have a socket of rtnetlink(7). Home has to answer its next question.
-fn asks_about_routes(found: &Inventories) -> bool {
+pub(crate) fn asks_about_routes(found: &Inventories) -> bool {
     found.iter().flat_map(|(_, one)| &one.files.files).any(|file| file.kind == FileKind::RouteSocket)
 }
 

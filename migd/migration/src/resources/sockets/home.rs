@@ -65,6 +65,7 @@ impl HomeSide for AtHome {
     fn prepare(&mut self, job: &Job, found: &Inventories) -> Result<(), MoveError> {
         self.any_stay =
             !Staying::of(job, &preflight::tables_of(found), &self.relatives, true)?.forwarded.is_empty();
+        self.any_stay |= preflight::asks_about_routes(found);
         if self.any_stay && job.has_checkpoints() {
             let what = "a socket to another process, which a job with checkpoints cannot use away; files and pipes it can";
             return Err(MoveError::Blocked(vec![Blocker { kind: "fd".into(), what: what.into() }]));
