@@ -163,7 +163,12 @@ fn the_balancer_does_not_part_ranks_that_talk_all_the_time() {
     }
     // The balancer would like to move them.
     lab.sh("node1", "mosctl setspeed 2000 && mosctl policy set balance=true").ok();
-    lab.await_log("it talks to other processes of its job");
+    for pid in &ranks {
+        lab.until(
+            "node1",
+            &format!("mosctl why {pid} | grep -E 'wait for its home|talks to other processes'"),
+        );
+    }
     let places = places(&lab, &ranks);
     assert_eq!(places[0], places[1]);
     finish(&lab, job);
