@@ -4,7 +4,7 @@ import random
 import time
 from pathlib import Path
 
-from mpi4py import MPI  # type: ignore[import,unused-ignore]
+from mpi4py import MPI
 
 world = MPI.COMM_WORLD
 rank, size = world.rank, world.size

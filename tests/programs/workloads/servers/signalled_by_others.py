@@ -15,6 +15,6 @@ def hold(step: int, file: socket.socket, owner: int) -> None:
 
 
 hold(0, socket.create_server(("127.0.0.1", 0)), os.getpid())
-hold(1, socket.create_server("listener", family=socket.AF_UNIX), os.getpid())  # type: ignore[arg-type]
+hold(1, socket.create_server("listener", family=socket.AF_UNIX), os.getpid())
 pair = socket.socketpair()
 hold(2, pair[0], os.getppid())
