@@ -14,6 +14,7 @@ use linux::fd::{pidfd_getfd, pidfd_open};
 use linux::sock_diag::{self, InetSocket};
 use linux::socket;
 use std::borrow::Borrow;
+use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::IpAddr;
@@ -50,8 +51,8 @@ pub(super) fn copies(
     for (&pid, image) in pids.iter().zip(images) {
         let process = pidfd_open(pid)?;
         for (fd, file) in image.borrow().files.numbered().filter(|(_, file)| wanted(file)) {
-            if !all.contains_key(&file.stat.1) {
-                all.insert(file.stat.1, pidfd_getfd(process.as_fd(), fd)?);
+            if let Entry::Vacant(place) = all.entry(file.stat.1) {
+                place.insert(pidfd_getfd(process.as_fd(), fd)?);
             }
         }
     }

@@ -22,7 +22,9 @@ mod tests {
 
     #[test]
     fn a_range_has_what_it_names_and_no_more() {
-        let has = |range, ip: &str| parse(range).expect("a range").contains(&ip.parse().expect("an address"));
+        let has = |range, ip: &str| {
+            parse(range).expect("a range").contains(&ip.parse::<IpAddr>().expect("an address"))
+        };
         assert!(has("10.0.0.192/27", "10.0.0.223") && !has("10.0.0.192/27", "10.0.0.224"));
         assert!(has("10.0.0.9 - 10.0.1.2", "10.0.0.200") && !has("10.0.0.9-10.0.1.2", "10.0.0.8"));
         assert!(

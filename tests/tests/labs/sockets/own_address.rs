@@ -77,10 +77,13 @@ impl Site {
         }
     }
 
-    /// Begins a move in which the job is frozen for seconds, and returns when its namespace at home is closed.
+    /// Begins a move in which the job is frozen for seconds, and returns when its namespace at home is closed, and so has no route to the node.
     fn freeze(&self, command: &str) -> Running {
         let (pid, moving) = (self.lab.await_job("node1", "s"), self.lab.start("node1", command));
-        self.lab.until("node1", &format!("nsenter -n -t {pid} ip link show mos0 | grep NOARP"));
+        self.lab.until(
+            "node1",
+            &format!("grep -q mos0 /proc/{pid}/net/route && ! grep mos1 /proc/{pid}/net/route"),
+        );
         moving
     }
 }

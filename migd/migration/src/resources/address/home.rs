@@ -58,7 +58,9 @@ impl HomeSide for AtHome {
     }
 
     fn release(&mut self, _: &mut Job) {
-        self.departure.take().map(Departure::resume);
+        if let Some(departure) = self.departure.take() {
+            departure.resume();
+        }
     }
 }
 

@@ -101,12 +101,16 @@ impl OnHost {
 
     /// Answers for the address again, as the guests stay.
     pub fn resume(&self) {
-        self.departure.lock().take().map(Departure::resume);
+        if let Some(departure) = self.departure.lock().take() {
+            departure.resume();
+        }
     }
 
     /// Passes the packets of guests that have left to their next node.
     pub fn hand_over(&self) {
-        self.departure.lock().take().map(Departure::hand_over);
+        if let Some(departure) = self.departure.lock().take() {
+            departure.hand_over();
+        }
     }
 
     /// Lets go of the address, as the stay is over. `is_cut`: home may soon grant it anew, so no closed socket goes on sending.

@@ -46,6 +46,8 @@ impl OwnAddress for Leaving {
     }
 
     fn resume(&mut self) {
-        self.departure.take().map(Departure::resume);
+        if let Some(departure) = self.departure.take() {
+            departure.resume();
+        }
     }
 }
