@@ -85,7 +85,6 @@ async fn serve(config: Config, read_settings: ReadSettings) -> anyhow::Result<()
     let state = State::new(&config, address, start_number, &orders).map_err(anyhow::Error::msg)?;
     let troubles = Arc::clone(state.members.troubles());
     let daemon = Arc::new(Daemon {
-        claims: crate::addresses::claims::Claims::load(&config.state_dir),
         peers: Arc::new(peers::Peers::new(key.client_config()?, &config.name, address, troubles)),
         config,
         address,

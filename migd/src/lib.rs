@@ -41,6 +41,7 @@ mod shepherds;
 mod shutdown;
 mod start;
 
+use crate::addresses::claims::Claims;
 use crate::api::Api;
 use crate::balancer::Policy;
 use crate::checkpoints::takeover::Takeovers;
@@ -100,7 +101,6 @@ struct Daemon {
     watcher: WatcherProcess,
     takeovers: Takeovers,
     relayed: Relayed,
-    claims: addresses::claims::Claims,
     api: Api,
     /// The batch queue's part of this daemon.
     queue: OnceLock<Arc<queue::Gateway>>,
@@ -112,6 +112,11 @@ type ReadSettings = Box<dyn Fn() -> anyhow::Result<Config> + Send + Sync>;
 impl Daemon {
     fn lock(&self) -> MutexGuard<'_, State> {
         self.state.lock()
+    }
+
+    /// The claims to jobs' addresses. They write to the disk, so they are used without the lock.
+    fn claims(&self) -> Arc<Claims> {
+        Arc::clone(&self.lock().claims)
     }
 }
 
@@ -128,6 +133,7 @@ struct State {
     moves: Moves,
     homes: Homes,
     adoptions: Adoptions,
+    claims: Arc<Claims>,
     events: Events,
     policy: Policy,
 }
@@ -164,6 +170,7 @@ impl State {
             moves: Moves::new(&config.state_dir),
             homes: Homes::default(),
             adoptions: Adoptions::default(),
+            claims: Arc::new(Claims::load(&config.state_dir)),
             events: Events::new(&config.name),
             policy: Policy::default(),
         })

@@ -6,12 +6,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
+#[derive(Debug)]
 pub struct Claims {
     path: PathBuf,
     all: Mutex<BTreeMap<IpAddr, BTreeSet<String>>>,
     /// Held while this node asks for an address or gives one up, so that the others hear of both in order.
-    pub(super) turn: tokio::sync::Mutex<()>,
+    pub(super) turn: Arc<tokio::sync::Mutex<()>>,
 }
 
 impl Claims {

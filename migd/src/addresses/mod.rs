@@ -139,7 +139,7 @@ fn has_only_local_servers(text: &str) -> bool {
 
 /// Makes the closed namespace, and keeps it if no other node has the address.
 async fn claim(daemon: &Arc<Daemon>, pid: i32, ip: IpAddr) -> Result<Network, Refusal> {
-    let _turn = daemon.claims.turn.lock().await;
+    let _turn = Arc::clone(&daemon.claims().turn).lock_owned().await;
     judge(&daemon.config.name, is_on_node(ip).await, job_with(daemon, ip))?;
     let network = blocking(move || Network::furnish(pid, ip)).await?;
     let is_free = async {
@@ -178,7 +178,7 @@ async fn ask_all(
     let unsaved = |error| {
         Refusal::Firm(format!("the claim cannot be written down: {error}"), "see `mosctl doctor`".into())
     };
-    let mut claimants = daemon.claims.note(ip, &daemon.config.name).map_err(unsaved)?;
+    let mut claimants = daemon.claims().note(ip, &daemon.config.name).map_err(unsaved)?;
     let answers = tell_all(daemon, Question::ClaimAddress(ip)).await.into_iter();
     let reports: BTreeMap<String, AddressReport> = answers
         .filter_map(
@@ -217,7 +217,7 @@ async fn tell_all(daemon: &Arc<Daemon>, question: Question) -> Vec<(String, Opti
 
 /// Answers the node `from`, which wants an address.
 pub async fn answer_claim(daemon: &Daemon, from: &str, ip: IpAddr) -> Answer {
-    match daemon.claims.note(ip, from) {
+    match daemon.claims().note(ip, from) {
         Ok(claimants) => Answer::Address(AddressReport {
             is_there: is_on_node(ip).await,
             job: job_with(daemon, ip),
@@ -229,7 +229,7 @@ pub async fn answer_claim(daemon: &Daemon, from: &str, ip: IpAddr) -> Answer {
 
 /// Has most nodes note that this one is about to become the home of a job with the address.
 pub async fn adopt(daemon: &Arc<Daemon>, ip: IpAddr) -> Result<(), String> {
-    let _turn = daemon.claims.turn.lock().await;
+    let _turn = Arc::clone(&daemon.claims().turn).lock_owned().await;
     ask_all(daemon, ip).await.map(drop).map_err(|(Refusal::Busy(why) | Refusal::Firm(why, _))| why)
 }
 
@@ -237,14 +237,14 @@ pub async fn adopt(daemon: &Arc<Daemon>, ip: IpAddr) -> Result<(), String> {
 pub async fn run(daemon: Arc<Daemon>) {
     loop {
         tokio::time::sleep(LOOK_EVERY).await;
-        for ip in daemon.claims.of(&daemon.config.name) {
-            let _turn = daemon.claims.turn.lock().await;
+        for ip in daemon.claims().of(&daemon.config.name) {
+            let _turn = Arc::clone(&daemon.claims().turn).lock_owned().await;
             if job_with(&daemon, ip).is_none() && !is_on_node(ip).await {
                 let answers = tell_all(&daemon, Question::ReleaseAddress(ip)).await;
                 if !answers.is_empty() && answers.iter().all(|(_, answer)| answer.is_some())
                     || daemon.lock().members.known_names().is_empty()
                 {
-                    daemon.claims.release(ip, &daemon.config.name);
+                    daemon.claims().release(ip, &daemon.config.name);
                 }
             }
         }

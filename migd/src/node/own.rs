@@ -26,7 +26,7 @@ impl Deref for OwnNode {
 
 impl OwnNode {
     pub fn new(config: &Config, address: SocketAddr, orders: &Orders) -> OwnNode {
-        let speed = orders.speed(config.speed).or(config.speed);
+        let speed = orders.speed(config.capacity.speed).or(config.capacity.speed);
         let speed = speed.unwrap_or_else(|| machine::speed(&config.state_dir));
         let (name, address) = (config.name.clone(), address.to_string());
         let figures = NodeInfo { name, address, state: "up".into(), speed, ..NodeInfo::default() };

@@ -86,7 +86,7 @@ pub fn undo_unsaved_drain(daemon: &Daemon) {
 
 /// Carries out `mosctl setspeed`.
 pub async fn claim_speed(daemon: &Arc<Daemon>, speed: u32) -> Result<(), ApiError> {
-    let instead_of = daemon.config.speed;
+    let instead_of = daemon.config.capacity.speed;
     daemon.lock().own.claim_speed(speed);
     keep(daemon, move |orders| orders.claimed = Some(Claimed { speed, instead_of })).await
 }

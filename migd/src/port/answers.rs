@@ -29,7 +29,7 @@ pub async fn answer(daemon: &Arc<Daemon>, from: &str, question: Question) -> Ans
         Question::Adopted { token, cpu_ms } => arriving::outcome(daemon, token, cpu_ms).await,
         Question::ClaimAddress(ip) => addresses::answer_claim(daemon, from, ip).await,
         Question::ReleaseAddress(ip) => {
-            daemon.claims.release(ip, from);
+            daemon.claims().release(ip, from);
             Answer::Ok
         }
         Question::Undrain => drained(eviction::undrain(daemon).await),

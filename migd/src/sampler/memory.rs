@@ -20,8 +20,9 @@ pub fn offer(daemon: &Daemon, machine: &Machine, stats: &BTreeMap<i32, Stat>) ->
         (away.filter_map(|process| stats.get(&process.kept.pid)).collect(), state.guests.retained_bytes())
     };
     let retained = deputies.into_iter().filter_map(retained_by).sum::<u64>() + of_guests;
-    let counted =
-        stats.values().filter(|stat| daemon.config.mem_bytes.is_some() && !holds_for_other(stat, stats));
+    let counted = stats
+        .values()
+        .filter(|stat| daemon.config.capacity.mem_bytes.is_some() && !holds_for_other(stat, stats));
     machine.offer(counted.map(|stat| stat.rss_bytes - stat.common_bytes).sum(), retained)
 }
 

@@ -39,7 +39,7 @@ const IDLE_MS: u64 = 20;
 /// Starts the thread; it ends with the daemon.
 pub fn start(daemon: &Arc<Daemon>) -> io::Result<()> {
     let weak = Arc::downgrade(daemon);
-    let machine = Machine::find(daemon.config.cpus, daemon.config.mem_bytes);
+    let machine = Machine::find(daemon.config.capacity.cpus, daemon.config.capacity.mem_bytes);
     // The first sample takes most of a second. CPUs and memory are known before anybody can ask.
     let offer = memory::offer(daemon, &machine, &processes::scan(daemon.units).unwrap_or_default());
     daemon.lock().own.measured(offered(&offer), Instant::now());

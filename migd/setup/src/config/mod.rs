@@ -143,12 +143,8 @@ pub struct Config {
     pub run_dir: PathBuf,
     /// The cluster key file.
     pub key: PathBuf,
-    /// CPUs to offer, if the settings say so.
-    pub cpus: Option<f64>,
-    /// Memory to offer, bytes, if the settings say so.
-    pub mem_bytes: Option<u64>,
-    /// Speed to claim, if the settings say so.
-    pub speed: Option<u32>,
+    /// What the node offers.
+    pub capacity: Capacity,
     /// The control group that guests run in, if not the daemon's own.
     pub guest_group: Option<PathBuf>,
     /// How long the daemon tries to bring processes home after SIGTERM, seconds; absent: what their size needs.
@@ -171,6 +167,17 @@ pub struct Config {
     pub policy: BTreeMap<String, String>,
 }
 
+/// What a node offers, as far as the settings say so. The daemon finds out the rest.
+#[derive(Debug, Clone, Copy)]
+pub struct Capacity {
+    /// The number of CPUs.
+    pub cpus: Option<f64>,
+    /// Memory, bytes.
+    pub mem_bytes: Option<u64>,
+    /// The speed of a CPU.
+    pub speed: Option<u32>,
+}
+
 impl Config {
     /// Names of the settings in which `other` differs and that are only read at the daemon's start.
     pub fn fixed_differences(&self, other: &Config) -> Vec<&'static str> {
@@ -182,9 +189,9 @@ impl Config {
             ("state_dir", self.state_dir != other.state_dir),
             ("run_dir", self.run_dir != other.run_dir),
             ("key", self.key != other.key),
-            ("cpus", self.cpus != other.cpus),
-            ("mem", self.mem_bytes != other.mem_bytes),
-            ("speed", self.speed != other.speed),
+            ("cpus", self.capacity.cpus != other.capacity.cpus),
+            ("mem", self.capacity.mem_bytes != other.capacity.mem_bytes),
+            ("speed", self.capacity.speed != other.capacity.speed),
             ("guest_group", self.guest_group != other.guest_group),
             ("stop_deadline_secs", self.stop_deadline_secs != other.stop_deadline_secs),
             ("file_cache", self.file_cache_bytes != other.file_cache_bytes),
@@ -381,9 +388,11 @@ impl Settings {
             run_dir: self.run_dir.unwrap_or_else(|| "/run/migd".into()),
             key: self.key.unwrap_or_else(|| DEFAULT_KEY.into()),
             state_dir,
-            cpus: self.cpus,
-            mem_bytes: self.mem.as_deref().and_then(parse_size),
-            speed: self.speed,
+            capacity: Capacity {
+                cpus: self.cpus,
+                mem_bytes: self.mem.as_deref().and_then(parse_size),
+                speed: self.speed,
+            },
             guest_group: self.guest_group,
             stop_deadline_secs: self.stop_deadline_secs,
             file_cache_bytes: self.file_cache.as_deref().and_then(parse_size).unwrap_or(2 << 30),
@@ -549,13 +558,17 @@ mod tests {
         record_seed(folder.path(), "10.0.0.3").expect("recorded");
         let config =
             flags.over(Settings::from_file(Some(&path)).expect("reads")).resolve().expect("resolves");
-        assert_eq!((config.name.as_str(), config.cpus), ("filed", Some(0.5)));
-        assert_eq!(config.mem_bytes, Some(1 << 30));
+        assert_eq!((config.name.as_str(), config.capacity.cpus), ("filed", Some(0.5)));
+        assert_eq!(config.capacity.mem_bytes, Some(1 << 30));
         assert_eq!(config.listen, "0.0.0.0:7700".parse().expect("an address"));
         assert_eq!(config.seeds, ["10.0.0.1", "10.0.0.2:7", "10.0.0.3"]);
         let policy = ["max_guests", "classes", "balance"].map(|key| config.policy[key].as_str());
         assert_eq!(policy, ["3", "a,b", "false"]);
-        let other = Config { cpus: None, seeds: Vec::new(), ..config.clone() };
+        let other = Config {
+            capacity: Capacity { cpus: None, ..config.capacity },
+            seeds: Vec::new(),
+            ..config.clone()
+        };
         assert_eq!(config.fixed_differences(&other), ["cpus"]);
     }
 
