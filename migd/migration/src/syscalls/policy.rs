@@ -137,7 +137,7 @@ pub enum What {
     Flush,
     /// setsockopt(2): [`What::Retreat`] unless moves carry the option. Home sets it too if the socket is a mirror.
     SetOption,
-    /// A question about a socket, which a mirror may not answer as its real socket does.
+    /// A call that is native unless a mirror would not answer it as its real socket does, or the socket is at home in any job.
     AskSocket,
     /// accept(2): see `resources::sockets::host::accept`.
     Accept,
@@ -344,7 +344,7 @@ pub const RULES: &[Rule] = rules! {
     "sendto" libc::SYS_sendto, HasAddress(4), Network;
     "recvfrom" libc::SYS_recvfrom, Always, HomeSocket;
     "sendmsg" libc::SYS_sendmsg, Always, Network;
-    "recvmsg" libc::SYS_recvmsg, Always, HomeSocket;
+    "recvmsg" libc::SYS_recvmsg, Always, What::AskSocket;
     "shutdown" libc::SYS_shutdown, Always, HomeSocket;
     "bind" libc::SYS_bind, Always, Network;
     "listen" libc::SYS_listen, Always, Network;

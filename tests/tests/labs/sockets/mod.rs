@@ -7,4 +7,6 @@ mod in_flight;
 mod loopback;
 mod net_devices;
 mod own_address;
+mod real_servers;
+mod servers;
 mod unix_sockets;

@@ -34,7 +34,18 @@ fn requests_that_only_read_are_answered_away() {
 const LISTS: &str = include_str!("../../../programs/sockets/net_devices/lists.py");
 
 #[test]
-fn a_job_comes_home_only_for_its_first_list() {
+fn the_lists_of_glibc_are_answered_away() {
+    require_labs!();
+    let lab = crowded_lab();
+    let program = "\nfor step in '01': wait(step); print(devices() == wanted, devices() == wanted)\nwait('end')";
+    let running = start(&lab, &format!("{LISTS}{program}"));
+    tour(&lab, &["node2", "node3"]);
+    pass_at(&lab, "end", "node3");
+    assert_eq!(running.end().ok(), "True True\n".repeat(2));
+}
+
+#[test]
+fn a_job_comes_home_only_for_its_first_list_of_another_kind() {
     require_labs!();
     let lab = crowded_lab();
     let program = r#"
@@ -102,7 +113,7 @@ def asks(name):
         with open(name, "a") as file: file.write(".")
         time.sleep(0.02)
 threading.excepthook = lambda failed: (threading.__excepthook__(failed), os._exit(1))
-wait("0"); devices(); wait("client")
+wait("0"); like_go(); wait("client")
 for name in "abc": threading.Thread(target=asks, args=[name]).start()
 "#;
     let mut running = start(&lab, &format!("{LISTS}{program}"));

@@ -59,6 +59,8 @@ pub enum Topic {
     Spread,
     /// The cost of checkpoints, and the time until a job goes on after a fault
     Faults,
+    /// Servers and MPI ranks that are away: requests, pauses, round trips
+    Network,
     /// The batch queue against Slurm and `xargs`: rates, the start of a job, lists, a million tasks
     Queue,
 }
@@ -73,7 +75,7 @@ impl Topic {
     pub fn lab(self) -> Lab {
         match self {
             Topic::Link => Lab::SlowLink,
-            Topic::Balancer | Topic::Faults => Lab::Three,
+            Topic::Balancer | Topic::Faults | Topic::Network => Lab::Three,
             Topic::Shares | Topic::Make | Topic::Spread => Lab::ThreeWithShares,
             Topic::Shared | Topic::Rehome => Lab::SharedFolder,
             Topic::Queue => Lab::Queue,

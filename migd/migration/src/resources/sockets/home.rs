@@ -36,7 +36,7 @@ use wire::session::{AT_HOME_ONLY, Reply};
 pub struct AtHome {
     /// The other processes of the job, as the last order to move has named them.
     pub relatives: Vec<i32>,
-    /// The job has come home for a new connection before, as that order has said.
+    /// The job has come home for a socket that only home can serve before, as that order has said.
     pub is_client: bool,
     /// A freeze has found a connection that the look before it had not.
     connects_often: bool,
@@ -194,7 +194,6 @@ impl AtHome {
             Question::NewSocket(wanted) => {
                 let socket = self.make_socket(job, &wanted, forwarded::is_settable)?;
                 let handle = asked.view.add_handle(socket, HandleKind::Stream).map_err(|_| AT_HOME_ONLY)?;
-                self.any_stay = true;
                 Reply { result: 0, bytes: asked.view.handle_path(handle).into_os_string().into_vec() }
             }
             Question::Connect(wanted, peer) => self.connect(job, asked.view, &wanted, &peer)?,

@@ -7,6 +7,7 @@ mod families;
 mod faults;
 mod files;
 mod freeze;
+mod network;
 mod queue;
 mod rehome;
 mod revisit;
@@ -63,6 +64,7 @@ impl Session<'_> {
             Topic::Make => spread::make(self),
             Topic::Spread => spread::measure(self),
             Topic::Faults => faults::measure(self),
+            Topic::Network => network::measure(self),
             Topic::Queue => queue::measure(self),
         }
     }

@@ -27,6 +27,9 @@ const OTHER_QUESTION: &str = "a question about the network's devices";
 /// The reason for a question that a client can ask from away.
 pub const LIST: &str = "a list of the network's devices";
 
+/// glibc numbers its messages by the clock.
+const A_TIME: u32 = 1 << 30;
+
 /// Whether a request of ioctl(2) is about the network's devices, routes or neighbours.
 pub fn is_asked_by(call: &Call) -> bool {
     let request = u64::from(call.args[1] as u32);
@@ -141,6 +144,11 @@ pub fn list_of(call: &Call) -> Option<List> {
     List::of(&bytes_at(call, call.args[1], length).ok()?)
 }
 
+/// Whether a call asks for a list as getifaddrs(3) of glibc does. The filter of each job reports all of its further calls.
+pub fn is_of_glibc(call: &Call) -> bool {
+    call.args[4] != 0 && list_of(call).is_some_and(|list| list.sequence >= A_TIME)
+}
+
 /// Gives the sandbox home's addresses, of which the guest is about to ask: getaddrinfo(3) leaves out kinds of addresses that
 /// a machine does not have.
 fn know_home(tid: i32, hooks: &dyn SupervisorHooks) -> Outcome {
@@ -165,8 +173,6 @@ fn know_home(tid: i32, hooks: &dyn SupervisorHooks) -> Outcome {
 
 /// Decides about a call on a socket of rtnetlink(7). Whoever subscribes to changes wants those of home.
 pub fn on_route_socket(call: &Call, socket: BorrowedFd<'_>, hooks: &dyn SupervisorHooks) -> Outcome {
-    /// glibc numbers its messages by the clock.
-    const A_TIME: u32 = 1 << 30;
     const FAMILY: u8 = libc::AF_NETLINK as u8;
     let mut address = [0; size_of::<libc::sockaddr_nl>()];
     if call.nr == libc::SYS_bind

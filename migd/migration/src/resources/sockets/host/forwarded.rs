@@ -34,14 +34,15 @@ fn request_of(call: &Call) -> Option<SocketRequest> {
     })
 }
 
-fn link_of(call: &Call) -> Vec<u8> {
+/// The name of a call's first argument in `/proc`.
+pub fn link_of(call: &Call) -> Vec<u8> {
     proc::link(call.tid, &format!("fd/{}", call.args[0] as i32)).unwrap_or_default()
 }
 
 /// Whether the socket of a call is an open file of home's. The balancer learns what the calls on other sockets cost.
-pub fn names_file_of_home(calls: &Supervision, call: &Call) -> bool {
+pub fn names_file_of_home(calls: &Supervision, call: &Call, link: &[u8]) -> bool {
     calls.hooks.view().inspect(|view| view.count_call());
-    link_of(call).starts_with(b"/") && descriptors::concerns_home(call)
+    link.starts_with(b"/") && descriptors::concerns_home(call)
 }
 
 /// Decides about a call whose socket is an open file of home's.

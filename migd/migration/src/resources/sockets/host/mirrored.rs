@@ -10,7 +10,7 @@ use crate::syscalls::{Outcome, Verdict, errno_of};
 use checkpoint::image::codec;
 use checkpoint::image::sockets::SocketOption;
 use linux::seccomp::{Answer, Call};
-use linux::{proc, socket, socket_address as address};
+use linux::{socket, socket_address as address};
 use net::mirror::host::{Found, Mirrors};
 use net::mirror::{Description, Ends, options};
 use net::requests::Question;
@@ -21,8 +21,11 @@ use wire::session::AT_HOME_ONLY;
 
 /// The mirror that is the first argument of a call.
 pub fn of_call(call: &Call, mirrors: &Mirrors) -> Option<Found> {
-    (!mirrors.is_empty()).then_some(())?;
-    let link = proc::link(call.tid, &format!("fd/{}", call.args[0] as i32)).ok()?;
+    at_link(&super::forwarded::link_of(call), mirrors)
+}
+
+/// The mirror that has this name in `/proc`.
+pub fn at_link(link: &[u8], mirrors: &Mirrors) -> Option<Found> {
     mirrors.find(str::from_utf8(link.strip_prefix(b"socket:[")?.strip_suffix(b"]")?).ok()?.parse().ok()?)
 }
 

@@ -55,7 +55,7 @@ impl OnHost {
     fn on_network(&self, calls: &Supervision, call: &Call, name: &str, guest: BorrowedFd<'_>) -> Outcome {
         match internet::decide(call, name, guest, &Context { calls, sockets: self }) {
             Outcome::Retreat(reason)
-                if calls.hooks.lacks_sockets() && internet::needs_home_socket(&reason) =>
+                if (calls.hooks.lacks_sockets() || devices::is_of_glibc(call)) && internet::needs_home_socket(&reason) =>
             {
                 connections::connect_through_home(calls, call, name, guest)
                     .unwrap_or(Outcome::Retreat(reason))
@@ -119,15 +119,15 @@ impl HostSide for OnHost {
 
 impl Handler for OnHost {
     fn screen(&self, calls: &Supervision, call: &Call, rule: &Rule) -> Option<Verdict> {
-        if rule.names_socket() && calls.hooks.lacks_sockets() && forwarded::names_file_of_home(calls, call) {
-            return Some(Verdict::Ask(What::HomeSocket));
-        }
-        let mirror = (rule.names_socket() && rule.what != What::HomeSocket)
-            .then(|| mirrored::of_call(call, &self.mirrors));
-        if let Some(verdict) =
-            mirror.flatten().and_then(|found| mirrored::screen(call, rule.what, found, &self.mirrors))
-        {
-            return Some(verdict);
+        if rule.names_socket() {
+            let link = forwarded::link_of(call);
+            if forwarded::names_file_of_home(calls, call, &link) {
+                return Some(Verdict::Ask(What::HomeSocket));
+            }
+            let mirror = mirrored::at_link(&link, &self.mirrors).filter(|_| rule.what != What::HomeSocket);
+            if let Some(verdict) = mirror.and_then(|found| mirrored::screen(call, rule.what, found, &self.mirrors)) {
+                return Some(verdict);
+            }
         }
         Some(match rule.what {
             What::HomeSocket | What::AskSocket => Verdict::NATIVE,
