@@ -20,6 +20,14 @@ pub fn get(pid: i32, resource: u32) -> Result<(u64, u64), Errno> {
     Errno::result(got).map(|_| (limit.rlim_cur, limit.rlim_max))
 }
 
+/// The soft limit of `pid` for a resource, if it has one. [`get`] needs `CAP_SYS_RESOURCE` for a process of another user.
+pub fn soft(pid: i32, resource: u32) -> Option<u64> {
+    // Behind the heading, each resource has a line that begins with a name of this width (fs/proc/base.c).
+    const NAME: usize = 25;
+    let limits = std::fs::read_to_string(format!("/proc/{pid}/limits")).ok()?;
+    limits.lines().nth(resource as usize + 1)?.get(NAME..)?.split_whitespace().next()?.parse().ok()
+}
+
 /// Sets soft and hard limit of `pid` for a resource.
 pub fn set(pid: i32, resource: u32, soft: u64, hard: u64) -> Result<(), Errno> {
     let limit = libc::rlimit { rlim_cur: soft, rlim_max: hard };

@@ -359,7 +359,9 @@ pub fn blockers(tables: &[(i32, &FilesImage)], family: &Family, rules: Rules) ->
             continue;
         }
         let why = match copy {
-            Ok(copy) => sockets.why_not(ino, copy.as_fd(), &ours, false),
+            Ok(copy) => sockets
+                .why_not(ino, copy.as_fd(), &ours, false)
+                .filter(|why| !(matches!(why, Obstacle::Error) && rules == Rules::Homed)),
             // The descriptor, or its process, is gone.
             Err(Errno::EBADF | Errno::ESRCH) => None,
             Err(errno) => Some(Obstacle::Unfit(format!("which cannot be looked at: {errno}"))),

@@ -42,6 +42,9 @@ pub trait Carrier: Send + Sync {
     fn send(&self, frame: Vec<u8>);
 }
 
+/// Packets, and the way that they take.
+pub type Outbox<P> = (Vec<P>, Arc<dyn Carrier>);
+
 /// The sockets of one node.
 pub trait Side: Send + 'static {
     type Packet: Packet;
@@ -53,7 +56,7 @@ pub trait Side: Send + 'static {
     /// When more is due without an event.
     fn next_turn(&self) -> Option<Due>;
     /// Takes the packets that wait to be sent.
-    fn outbox(&mut self) -> Option<(Vec<Self::Packet>, Arc<dyn Carrier>)>;
+    fn outbox(&mut self) -> Option<Outbox<Self::Packet>>;
     fn has_packets(&self) -> bool;
 }
 

@@ -5,7 +5,7 @@ def answers(one, port):
     one.sendto(struct.pack("IHHIIB", 17, 18, 0x301, 1, 0, 0), (0, 0))
     while (part := one.recv(65536))[4] != 3: pass
     return struct.unpack_from("I", part, 12)[0] == port
-wait("0"); devices(); wait("1")
+wait("0"); like_go(); wait("1")
 closed = bound(); print(answers(*closed)); closed[0].close()
 first = bound(); print(first[1] == os.getpid(), answers(*first)); wait("2")
 second = bound(); print(second[1] != first[1])

@@ -37,7 +37,8 @@ const LISTS: &str = include_str!("../../../programs/sockets/net_devices/lists.py
 fn the_lists_of_glibc_are_answered_away() {
     require_labs!();
     let lab = crowded_lab();
-    let program = "\nfor step in '01': wait(step); print(devices() == wanted, devices() == wanted)\nwait('end')";
+    let program =
+        "\nfor step in '01': wait(step); print(devices() == wanted, devices() == wanted)\nwait('end')";
     let running = start(&lab, &format!("{LISTS}{program}"));
     tour(&lab, &["node2", "node3"]);
     pass_at(&lab, "end", "node3");

@@ -7,7 +7,7 @@ use std::fs;
 use std::process::Stdio;
 use systest::lab::{Ran, moslab, unique_name, wait_for, wait_until};
 
-const MEASURES: [&str; 24] = [
+const MEASURES: [&str; 25] = [
     "freeze",
     "total",
     "heaps",
@@ -28,6 +28,7 @@ const MEASURES: [&str; 24] = [
     "link",
     "balancer",
     "faults",
+    "network",
     "shares",
     "make",
     "spread",

@@ -440,6 +440,8 @@ pub fn send(
     let ((uid, gid), mut family) = (shared.identity.squash(uid, gid), shared.identity.family());
     let owner = shared.identity.numbers().outer(owner);
     family.sort_by_key(|&pid| Some(pid) != owner);
+    // The last bytes of a job may outlast all of its deputies.
+    family.push(std::process::id() as i32);
     let mut results = family
         .into_iter()
         .map(|pid| socket_message::send(socket, data, &[], &[], Some([pid as u32, uid, gid])));

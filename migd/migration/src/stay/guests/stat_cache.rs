@@ -13,8 +13,7 @@ impl Guests {
     pub fn give_stat_cache(&self, tid: i32, behind: u64) {
         let pid = Status::read(tid).ok().and_then(|status| status.decimal("Tgid"));
         // Its memory would take room that the program may need.
-        let is_limited =
-            linux::rlimit::get(tid, libc::RLIMIT_AS).is_ok_and(|limit| limit.0 != libc::RLIM_INFINITY);
+        let is_limited = linux::rlimit::soft(tid, libc::RLIMIT_AS).is_some();
         let view = self.stay.view.get().filter(|_| self.may_act() && !is_limited && self.stay.is_guest(tid));
         let Some((pid, view)) = pid.zip(view) else { return };
         let stat_cache = view.stat_cache(|| homefs::device_of(tid)).map_err(anyhow::Error::from);

@@ -307,7 +307,9 @@ impl Mirror {
     pub fn look_at(&mut self, id: Id, network: &Network, outbox: &mut Vec<ToHome>) -> bool {
         let is_drained = || self.far_end().is_some_and(|far_end| socket::queued(far_end, true) == Ok(0));
         let (is_open, read) = match self.ends {
-            None if is_drained() && !self.may_be_closed() => (true, Some(self.written)),
+            None if is_drained() && !self.events.contains(EpollFlags::EPOLLRDHUP) => {
+                (true, Some(self.written))
+            }
             None => {
                 let found = network.finder.unix(self.inode as u32);
                 (found.is_some(), found.map(|found| self.written.saturating_sub(found.incoming.into())))

@@ -48,7 +48,7 @@ pub fn accept(calls: &Supervision, call: &Call, copy: BorrowedFd<'_>, mirrors: &
 }
 
 fn has_free_descriptor(tid: i32) -> bool {
-    let limit = rlimit::get(tid, libc::RLIMIT_NOFILE).map_or(u64::MAX, |(soft, _)| soft);
+    let limit = rlimit::soft(tid, libc::RLIMIT_NOFILE).unwrap_or(u64::MAX);
     let table = Status::read(tid).ok().and_then(|status| status.decimal("FDSize")).unwrap_or(0);
     table < limit || (proc::fds(tid).into_iter().filter(|&fd| (fd as u64) < limit).count() as u64) < limit
 }

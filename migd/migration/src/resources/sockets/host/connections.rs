@@ -32,8 +32,9 @@ pub fn connect_through_home(
     let is_served = |wanted: &NewSocket| {
         wanted.family == libc::AF_NETLINK || (wanted.family, wanted.kind) == (libc::AF_UNIX, libc::SOCK_DGRAM)
     };
-    let wanted = describe(call, old.as_fd(), false)
-        .filter(|wanted| is_served(wanted) && (devices::is_of_glibc(call) || is_only_descriptor(calls, call.tid, fd)))?;
+    let wanted = describe(call, old.as_fd(), false).filter(|wanted| {
+        is_served(wanted) && (devices::is_of_glibc(call) || is_only_descriptor(calls, call.tid, fd))
+    })?;
     let flags =
         process::info_of(call.tid, fd)?.flags as i32 & (libc::O_NONBLOCK | libc::O_CLOEXEC) | libc::O_RDWR;
     let mut sleep = Sleep::new(calls, call, None);

@@ -55,7 +55,8 @@ impl OnHost {
     fn on_network(&self, calls: &Supervision, call: &Call, name: &str, guest: BorrowedFd<'_>) -> Outcome {
         match internet::decide(call, name, guest, &Context { calls, sockets: self }) {
             Outcome::Retreat(reason)
-                if (calls.hooks.lacks_sockets() || devices::is_of_glibc(call)) && internet::needs_home_socket(&reason) =>
+                if (calls.hooks.lacks_sockets() || devices::is_of_glibc(call))
+                    && internet::needs_home_socket(&reason) =>
             {
                 connections::connect_through_home(calls, call, name, guest)
                     .unwrap_or(Outcome::Retreat(reason))
@@ -125,7 +126,9 @@ impl Handler for OnHost {
                 return Some(Verdict::Ask(What::HomeSocket));
             }
             let mirror = mirrored::at_link(&link, &self.mirrors).filter(|_| rule.what != What::HomeSocket);
-            if let Some(verdict) = mirror.and_then(|found| mirrored::screen(call, rule.what, found, &self.mirrors)) {
+            if let Some(verdict) =
+                mirror.and_then(|found| mirrored::screen(call, rule.what, found, &self.mirrors))
+            {
                 return Some(verdict);
             }
         }
