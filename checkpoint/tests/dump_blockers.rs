@@ -91,12 +91,12 @@ fn sockets() {
     let with_child = "import os, socket; l = socket.create_server(('127.0.0.1', 0))\n\
                       if os.fork() == 0: libc.prctl(1, 15, 0, 0, 0); s = l.accept(); time.sleep(60)\n\
                       c = socket.create_connection(l.getsockname()); l.close()";
-    // A connection to another process stays at home, unless its close waits.
+    // A connection to another process stays at home, also if its close waits.
     let lingers = "; c.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, bytes([1, 0, 0, 0] * 2))";
     for more in ["", lingers] {
         let found = refusals(&format!("{with_child}{more}"), Rules::Homed);
         let is_named = found.iter().any(|text| text.contains("established TCP connection to 127.0.0.1:"));
-        assert_eq!(is_named, more == lingers, "{found:?}");
+        assert!(!is_named, "{found:?}");
     }
     goes_along(
         "import socket, os; s = socket.socket(socket.AF_UNIX); s.bind('\\0migckpt-test-%d' % os.getpid())",

@@ -1,4 +1,4 @@
-"""Makes calls on listeners and connections that are rare, at home and then away. Both must give the same. `callers.py` calls it."""
+"""Makes rare calls on listeners and connections, at home and then away. Both must give the same. `callers.py` calls it."""
 import ctypes
 import errno
 import os

@@ -8,7 +8,7 @@ import time
 NAME, MOVES = sys.argv[1], int(sys.argv[2])
 IS_UNIX = NAME.startswith(("/", "@"))
 FAMILY = socket.AF_UNIX if IS_UNIX else socket.AF_INET6 if ":" in NAME else socket.AF_INET
-ADDRESS = NAME.replace("@", "\0") if IS_UNIX else (NAME, 7300)
+ADDRESS: str | tuple[str, int] = NAME.replace("@", "\0") if IS_UNIX else (NAME, 7300)
 NOISE = hashlib.shake_128().digest(64 << 20)
 
 

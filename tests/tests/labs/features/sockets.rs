@@ -22,7 +22,7 @@ pub const FEATURES: &[Feature] = &[
         "Unix sockets: named, abstract, hidden, listening with a backlog, datagrams of senders that are gone",
         Yes(SOCKETS, "names_and_connections"),
         Yes("tests/tests/labs/sockets/unix_sockets.rs", "sockets_with_names_are_made_and_go_along"),
-        "with migrate a client at home brings the job home",
+        "with migrate, clients at home reach it away",
     ),
     (
         "descriptors and credentials in flight",
@@ -70,7 +70,7 @@ pub const FEATURES: &[Feature] = &[
         "TCP sockets that listen, or are only bound",
         Yes(INET, "listeners"),
         Yes(LOOPBACK, "servers_and_clients_of_a_job_go_along"),
-        "an address that is taken at the restore, or that the machine has no more, is named; with migrate only at addresses of the loopback device, or at all",
+        "an address that is taken at the restore, or that the machine has no more, is named",
     ),
     (
         "TCP connections within the tree: data in both directions, ends shut and closed",
