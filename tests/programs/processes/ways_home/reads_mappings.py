@@ -7,6 +7,6 @@ for at in 0, 1:
     while b"libc.so" not in texts[at]: texts[at] += files[at].read(37)
 more = [mmap.mmap(-1, 4 << 20) for _ in range(9)]
 wait("read")
-socket.if_nameindex()
+os.listdir("/proc")
 for at in 0, 1: assert libraries(text := texts[at] + files[at].read()) == wanted, text
 assert files[2].read() == b"" and files[2].seek(0) == 0 and libraries(files[2].read()) == wanted

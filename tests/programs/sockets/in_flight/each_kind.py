@@ -16,7 +16,7 @@ sender.send(b"between")
 send(sender, locked, pipe, answer, os.dup(kept), made(os.memfd_create("only"), b"in flight"), os.dup(1), os.dup(from_home.fileno()))
 memory[:] = b"new"
 wait("sent")
-socket.if_nameindex()
+os.listdir("/proc")
 wait("home")
 connection, server, inner = (socket.socket(fileno=fd) for fd in receive(receiver))
 assert receiver.recv(7) == b"between"

@@ -25,7 +25,7 @@ const QUESTIONS: [(&str, &str); 23] = [
     ("ls /dev | grep -cx fuse", "node1"),
     ("mkdir /dev/fuse 2>&1", "node1"),
     ("logger --rfc5424 --no-act -n 127.0.0.1 -s said 2>&1 | grep -c 'timeQuality.*said'", "node2"),
-    ("hostname -I", "node1"),
+    ("hostname -I", "node2"),
     ("ip -brief link", "node1"),
     ("ss -xH src @nobody; ip route", "node1"),
     ("/usr/bin/python3 -c 'import socket; print(socket.if_nameindex())'", "node2"),
