@@ -67,7 +67,7 @@ call-sshd)
   # The terminal's echo gives each number back.
   { sleep 1; numbers ''; printf '\4'; } | "${login[@]}" -tt 'exec cat >/dev/null' | count
   ;;
-serve-jupyter) serve jupyter-server --allow-root --no-browser --ip 0.0.0.0 --port 8888 --IdentityProvider.token=t ;;
+serve-jupyter) HOME=$PWD JUPYTER_TOKEN=t serve jupyter-server --allow-root --no-browser --ip 0.0.0.0 --port 8888 ;;
 call-jupyter)
   ask() { curl -sSf -H 'Authorization: token t' "${@:2}" "http://node1:8888/api/$1"; }
   ready ask status
