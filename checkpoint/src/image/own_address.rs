@@ -36,7 +36,7 @@ pub struct Connection {
     pub incoming: Stream,
     /// shutdown(2) has closed the socket for receiving.
     pub is_deaf: bool,
-    /// What the handshake has settled.
+    /// The terms that the handshake has settled.
     pub terms: Terms,
     /// The windows of both ends.
     pub window: Window,

@@ -20,7 +20,7 @@ use std::time::{SystemTime, UNIX_EPOCH};
 const DRAFT: &str = ".files";
 /// Most bytes of one checkpoint that are copied without reflinks.
 const BUDGET: u64 = 4 << 20;
-/// The same for POSIX shared memory, which holds a part of the processes' state, such as the messages between ranks of MPI.
+/// Most bytes of POSIX shared memory that are copied. It holds state of the processes, such as messages between ranks of MPI.
 const MEMORY_BUDGET: u64 = 256 << 20;
 
 /// The copies of one checkpoint.

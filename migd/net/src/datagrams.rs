@@ -46,7 +46,7 @@ impl Sender {
     }
 }
 
-/// What the control messages of sendmsg(2) say about one datagram.
+/// The settings that the control messages of sendmsg(2) give one datagram.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Extras {
     source: Option<IpAddr>,

@@ -1,6 +1,6 @@
 //! Connections from others that wait to be accepted.
 //!
-//! They can be read only after accept(2), and get into a listener's queue only by a handshake. So the handshake is played again in the
+//! Such connections can be read only after accept(2), and get into a listener's queue only by a handshake. So the handshake is played again in the
 //! closed namespace, with the data behind it. The listener has to choose the sequence number that the peer knows. It does so if the
 //! SYN meets a socket in `TIME_WAIT`, whose last number it then goes on from (`tcp_timewait_state_process`, net/ipv4/tcp_minisocks.c).
 //! Nothing sets the listener's clock, so such a connection goes on without time stamps.

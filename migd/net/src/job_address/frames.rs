@@ -30,10 +30,10 @@ const REPEATS: [Duration; 2] = [Duration::from_millis(100), Duration::from_milli
 
 type Mac = [u8; 6];
 
-/// What a frame means for the address.
+/// The meaning of a frame for the address.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Meaning {
-    /// It is a packet to the address.
+    /// A packet to the address.
     Packet,
     /// Its sender has the address, and `is_announcement` if it says so unasked.
     Claim {

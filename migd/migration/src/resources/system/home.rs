@@ -12,7 +12,7 @@ use checkpoint::restore::has_protection_keys;
 use linux::proc::status::Stat;
 use wire::session::Reply;
 
-/// What hosts are told beside the answers of home's kernel.
+/// The facts that hosts get beside the answers of home's kernel.
 #[derive(Default)]
 pub struct AtHome {
     other_terminals: OtherTerminals,

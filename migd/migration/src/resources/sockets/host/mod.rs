@@ -66,7 +66,7 @@ impl OnHost {
     }
 }
 
-/// What the decisions about addresses work with.
+/// The context of the decisions about addresses.
 pub struct Context<'a> {
     calls: &'a Supervision,
     sockets: &'a OnHost,
