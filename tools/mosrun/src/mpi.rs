@@ -6,10 +6,10 @@
 use std::ffi::OsString;
 
 const SETTINGS: [(&str, &str); 9] = [
-    // Open MPI: messages, one-sided operations (Debian turns off the only component that has them over TCP and with threads),
+    // Open MPI: messages, one-sided operations (Debian turns off the component that has them over TCP; that of UCX crashes there),
     // and the table of the ranks' addresses.
     ("OMPI_MCA_btl", "tcp,self"),
-    ("OMPI_MCA_osc", "^pt2pt"),
+    ("OMPI_MCA_osc", "^ucx"),
     ("PMIX_MCA_gds", "hash"),
     // Home's CPUs limit neither the number of ranks nor where they run. The last name is that of Open MPI 5.
     ("OMPI_MCA_hwloc_base_binding_policy", "none"),

@@ -1,5 +1,6 @@
 // Ranks pass blocks of growing size round a ring and sum them up, until the file `end` is there. Each checks all that it gets, and
 // writes its PID to the file rankN after the first round. They pause after each round, unless the file `hurry` is there.
+// Before the first round they compute as long as the file `ponder` is there.
 #include <mpi.h>
 #include <stdio.h>
 #include <unistd.h>
@@ -14,6 +15,8 @@ int main(int argc, char **argv) {
   MPI_Comm_rank(all, &rank);
   MPI_Comm_size(all, &size);
   int before = (rank + size - 1) % size, next = (rank + 1) % size;
+  while (access("ponder", F_OK) == 0)
+    for (volatile int i = 0; i < 10000000; i++) {}
   for (long step = 0; !ends; step++) {
     int length = 1 << step % 16;
     long mine = step + rank, sum;

@@ -2,10 +2,10 @@
 
 use systest::lab::Ran;
 
-/// A worker that has a TCP connection whose close waits, which home does not do for a guest.
+/// A worker that shares a TCP connection with its shell. The close of that waits, which home does not do for a guest.
 const CONNECTED: &str = r#"
 import os, socket, struct, time
-client = socket.create_connection(("127.0.0.1", 4711))
+client = socket.socket(fileno=3)
 client.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("2i", 1, 9))
 print("connected", flush=True)
 while not os.path.exists("/srv/stop"):
@@ -19,7 +19,8 @@ fn a_connection_that_lingers_is_refused_by_name_and_nothing_stops() {
     let server = "import socket; one, _ = socket.create_server(('127.0.0.1', 4711)).accept(); one.recv(1)";
     let server = lab.start("node1", &format!("python3 -c \"{server}\""));
     lab.until("node1", "grep ':1267 00000000:0000 0A' /proc/net/tcp");
-    let job = lab.start("node1", "mosrun -J tcp python3 /srv/connected.py > /srv/out");
+    let job = "exec 3<>/dev/tcp/127.0.0.1/4711; mosrun -J tcp python3 /srv/connected.py >/srv/out; exit $?";
+    let job = lab.start("node1", &format!("bash -c '{job}'"));
     let pid = lab.await_job("node1", "tcp");
     lab.await_text("out", "connected");
     let watching = lab.start(

@@ -22,6 +22,9 @@ fn read_away(lab: &Lab, file: &str) -> u64 {
 #[test]
 fn a_file_crosses_the_link_once_and_is_always_homes() {
     let lab = still_lab!(2);
+    // A disk that is nine tenths full gets no copies.
+    lab.sh("node2", "cd /run/mos/state && mkdir -p files && mount -t tmpfs -o mode=700,size=256M none files")
+        .ok();
     let make = format!("head -c {LENGTH} /dev/urandom >/srv/open && install -m 600 /srv/open /srv/secret");
     let make = format!("{make} && mkdir -m 700 /srv/closed && cp /srv/open /srv/closed");
     lab.sh("node1", &format!("mkfifo /srv/go && {make}")).ok();

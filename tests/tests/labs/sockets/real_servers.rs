@@ -66,11 +66,11 @@ fn moves_under_load(name: &str, program: &str) {
         client = hear(&lab, name, client);
         std::thread::sleep(next.saturating_duration_since(Instant::now()));
     }
+    // The end of a login changes its user, which only home can do.
+    let log = lab.log("node1");
+    assert_eq!(log.lines().find(|line| line.contains("comes home")), None);
     fs::write(lab.srv("node4", "jobs/end"), "").expect("written");
     client.end().ok();
-    // A login changes its user, which only home can do.
-    let log = lab.log("node1");
-    assert!(log.lines().all(|line| !line.contains("comes home") || line.contains("setgroups")), "{log}");
     NODES.into_iter().for_each(|node| _ = lab.sh(node, "pkill -9 -f '^migd [s]hepherd'"));
     assert_eq!(configuration(&lab), before);
 }

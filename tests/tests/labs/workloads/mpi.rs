@@ -148,8 +148,15 @@ fn ranks_of_mpich_move_one_by_one() {
 fn ranks_are_placed_at_their_start() {
     let lab = lab_with!("/usr/bin/mpicc.openmpi");
     lab.set("balance=on");
-    let (job, ranks) = start_ring(&lab, "openmpi", "--spread", 6);
-    wait_until("ranks on all nodes", || BTreeSet::from_iter(places(&lab, &ranks)).len() == NODES.len());
+    // Ranks that have begun to talk are kept together.
+    lab.put("jobs/ponder", "");
+    lab.sh("node1", "cd /srv/jobs && mpicc.openmpi -o ring ring.c").ok();
+    let job = start(&lab, "--spread mpiexec.openmpi -n 3 ./ring");
+    wait_until("ranks on two nodes", || {
+        let ranks = lab.processes("node1").into_iter().filter(|process| process["command"] == "./ring");
+        BTreeSet::from_iter(ranks.map(|rank| rank["node"].to_string())).len() > 1
+    });
+    lab.sh("node1", "rm /srv/jobs/ponder").ok();
     finish(&lab, job);
 }
 
@@ -227,7 +234,10 @@ fn moved_at_random_hpcc_passes_its_checks() {
 #[test]
 fn moved_at_random_mpi4py_passes_its_checks() {
     let lab = lab_with!("/usr/lib/python3/dist-packages/mpi4py");
-    let job = start(&lab, "--spread mpiexec.openmpi -n 3 /usr/bin/python3 exchange.py");
+    let job = start(
+        &lab,
+        "--spread env MPI4PY_RC_THREAD_LEVEL=serialized mpiexec.openmpi -n 3 /usr/bin/python3 exchange.py",
+    );
     await_ranks(&lab, 3);
     move_ranks(&lab, job, "/usr/bin/python3");
 }

@@ -99,6 +99,11 @@ mod tests {
     use super::*;
     use std::time::Duration;
 
+    /// A disk that is nine tenths full gets no copies.
+    fn roomy_folder() -> tempfile::TempDir {
+        tempfile::tempdir_in("/dev/shm").expect("a folder")
+    }
+
     fn cache(folder: &Path, user: u32) -> DiskCache {
         DiskCache { folder: folder.join("files"), limit: 1000, owner: ("node1".into(), user) }
     }
@@ -115,7 +120,7 @@ mod tests {
 
     #[test]
     fn the_copies_that_were_used_last_stay_within_the_limit() {
-        let folder = tempfile::tempdir().expect("a folder");
+        let folder = roomy_folder();
         let cache = cache(folder.path(), 7);
         let uses = ["/a", "/b", "/c", "/d", "/a", "/e", "/a", "/d", "/b"];
         assert_eq!(uses.map(|name| first_byte(&cache, name)), [0, 0, 0, 0, 1, 0, 1, 1, 0]);
@@ -125,7 +130,7 @@ mod tests {
 
     #[test]
     fn users_have_no_copies_in_common() {
-        let folder = tempfile::tempdir().expect("a folder");
+        let folder = roomy_folder();
         assert_eq!([7, 8, 7].map(|user| first_byte(&cache(folder.path(), user), "/a")), [0, 0, 1]);
     }
 }
