@@ -14,3 +14,4 @@ pub mod mirror;
 pub mod options;
 pub mod own_addresses;
 pub mod requests;
+mod rtnetlink;

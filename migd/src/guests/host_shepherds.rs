@@ -47,6 +47,7 @@ fn start_host(
             .filter_map(|group| Some(["--guest-group", group.to_str()?]))
             .flatten(),
     );
+    more.extend(daemon.config.trusted_network.then_some("--trusted-network"));
     let process = shepherds::start("host", &daemon.config, &more, &path, Some(session))?;
     let guest = Guest::arriving(announced.bytes, Some((announced.pid, announced.home)));
     daemon.lock().guests.add(token.to_string(), guest);

@@ -83,6 +83,7 @@ async fn attempt(daemon: &Arc<Daemon>, id: u64, root: i32, wish: &Wish) -> Resul
     };
     let (dry_run, is_restless, is_plain) = (wish.dry_run, is_restless(daemon, id), is_plain == Some(true));
     let relatives = daemon.lock().jobs.relatives(wish.pid);
+    let job = daemon.lock().jobs.get(wish.pid).map(|process| process.kept.job);
     let is_whole_job = !daemon.config.shared.is_empty() && is_whole_job(daemon, wish.pid);
     let is_client = daemon.lock().jobs.is_client(wish.pid);
     let order = HomeOrder::Move {
@@ -94,6 +95,7 @@ async fn attempt(daemon: &Arc<Daemon>, id: u64, root: i32, wish: &Wish) -> Resul
         is_restless,
         is_plain,
         relatives,
+        job,
         is_whole_job,
         is_client,
         is_asked_for: wish.cause.is_asked_for(),

@@ -50,6 +50,9 @@ pub enum HomeOrder {
         /// The other processes of the job.
         #[serde(default)]
         relatives: Vec<i32>,
+        /// The number of the job.
+        #[serde(default)]
+        job: Option<u64>,
         /// The subtree is all of its job. This is found out only where there are shared folders.
         #[serde(default)]
         is_whole_job: bool,

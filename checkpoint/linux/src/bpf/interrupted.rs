@@ -7,13 +7,12 @@ use super::program::{
     ADD_IMMEDIATE, CALL, EXIT, FRAME, JUMP_IF_BELOW, LOAD_DOUBLE, MOVE_IMMEDIATE, MOVE_REGISTER, R0, R1, R2,
     R3, STORE_DOUBLE, TASK_PT_REGS, instruction,
 };
-use super::{BPF_PROG_LOAD, LICENSE, Load, MAY, descriptor};
+use super::{BPF_MAP_CREATE, BPF_PROG_LOAD, LICENSE, Load, MAY, descriptor};
 use nix::errno::Errno;
 use std::os::fd::{AsRawFd, OwnedFd};
 use std::sync::OnceLock;
 use std::sync::atomic::Ordering;
 
-const BPF_MAP_CREATE: libc::c_int = 0;
 const BPF_MAP_LOOKUP_ELEM: libc::c_int = 1;
 const BPF_RAW_TRACEPOINT_OPEN: libc::c_int = 17;
 const BPF_MAP_TYPE_LRU_HASH: u32 = 9;

@@ -11,6 +11,7 @@ pub mod files;
 pub mod interrupted;
 pub mod mappings;
 mod program;
+pub mod redirect;
 pub(crate) mod security;
 pub mod sleepers;
 pub mod threads;
@@ -81,6 +82,7 @@ impl Programs {
     }
 }
 
+const BPF_MAP_CREATE: libc::c_int = 0;
 const BPF_PROG_LOAD: libc::c_int = 5;
 const BPF_LINK_CREATE: libc::c_int = 28;
 const BPF_ITER_CREATE: libc::c_int = 33;

@@ -95,6 +95,15 @@ fn address(family: u8, (bytes, port): ([u8; 16], u16)) -> SocketAddr {
     SocketAddr::new(ip, port)
 }
 
+/// Bytes of a TCP connection since its beginning. A SYN that was sent, and a FIN, count as one.
+#[derive(Debug, Clone, Copy)]
+pub struct Counts {
+    /// The bytes that the peer has acknowledged.
+    pub acknowledged: u64,
+    /// The bytes that have come in order.
+    pub received: u64,
+}
+
 /// Finds single sockets of the network namespace in which it was made. One thread may use it at a time.
 pub struct Finder(OwnedFd);
 
@@ -103,8 +112,8 @@ impl Finder {
         open().map(Finder)
     }
 
-    /// The TCP socket with these addresses, or else a listener at the first, and the bytes that it has received.
-    pub fn tcp(&self, local: SocketAddr, remote: SocketAddr) -> Option<(InetSocket, u64)> {
+    /// The TCP socket with these addresses, or else a listener at the first.
+    pub fn tcp(&self, local: SocketAddr, remote: SocketAddr) -> Option<(InetSocket, Counts)> {
         /// `INET_DIAG_INFO`: `struct tcp_info`.
         const INFO: u16 = 2;
         let mut request =
@@ -124,10 +133,9 @@ impl Finder {
         request.extend([0; 4].into_iter().chain(ANY_COOKIE));
         self.find(&request, |payload| {
             let (_, info) = attributes(payload.get(72..)?).into_iter().find(|(kind, _)| *kind == INFO)?;
-            Some((
-                inet_socket(payload)?,
-                u64::from_ne_bytes(*info.get(super::socket::RECEIVED_AT..)?.first_chunk()?),
-            ))
+            let count = |at: usize| Some(u64::from_ne_bytes(*info.get(at..)?.first_chunk()?));
+            let at = super::socket::RECEIVED_AT;
+            Some((inet_socket(payload)?, Counts { acknowledged: count(at - 8)?, received: count(at)? }))
         })
     }
 

@@ -214,6 +214,11 @@ impl HostView {
         self.write_behind.spare_files();
     }
 
+    /// Has each write wait for home, as long as the guests send messages that do not take the link. Returns whether home has made all so far.
+    pub fn suspend_write_behind(&self, is_suspended: bool) -> bool {
+        self.write_behind.suspend(is_suspended) && !self.write_behind.has_failed()
+    }
+
     /// Keeps what is read of home's files in this cache, and reads it there again. Only the first call counts.
     pub fn set_cache(&self, cache: DiskCache) {
         self.local.disk_cache.get_or_init(|| cache);

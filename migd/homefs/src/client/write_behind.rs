@@ -48,6 +48,7 @@ struct State {
     has_failed: bool,
     /// Only writes to pipes are answered early.
     spares_files: bool,
+    is_suspended: bool,
 }
 
 impl State {
@@ -68,6 +69,13 @@ impl WriteBehind {
         self.0.lock().spares_files = true;
     }
 
+    /// Returns whether home has made all writes.
+    pub fn suspend(&self, is_suspended: bool) -> bool {
+        let mut state = self.0.lock();
+        state.is_suspended = is_suspended;
+        state.writes.is_empty()
+    }
+
     pub fn open(&self, handle: u64, room: Room) {
         let target = Target { room, told: Instant::now(), under_way: 0, has_no_reader: false };
         self.0.lock().targets.entry(handle).or_insert(target);
@@ -82,8 +90,11 @@ impl WriteBehind {
         let state = &mut *self.0.lock();
         let oldest = state.writes.front().map_or(Duration::ZERO, |oldest| write.at - oldest.at);
         let bytes = state.bytes + OVERHEAD + write.size as usize;
-        (!state.has_failed && bytes <= MOST + 4 * OVERHEAD && oldest < state.lag.unwrap_or(WRITE_LAG))
-            .then_some(())?;
+        (!state.has_failed
+            && !state.is_suspended
+            && bytes <= MOST + 4 * OVERHEAD
+            && oldest < state.lag.unwrap_or(WRITE_LAG))
+        .then_some(())?;
         let target = state.targets.get_mut(&write.handle).filter(|target| !target.has_no_reader)?;
         let is_awaited = match target.room {
             Room::Disk if !state.spares_files => false,

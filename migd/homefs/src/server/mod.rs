@@ -313,6 +313,11 @@ impl HomeView {
         self.shared.leases.tell(&self.shared);
     }
 
+    /// Has the host ask for everything, as long as its guests get messages that do not come on the link. [`HomeView::tell_changes`] must follow.
+    pub fn withhold_leases(&self, are_withheld: bool) {
+        self.shared.leases.withhold(are_withheld);
+    }
+
     /// Lets go of the files that a host only remembers, as far as they can be found again. One that is removed then frees its room.
     pub fn close_nodes(&self) {
         self.shared.nodes.close_all();

@@ -223,6 +223,7 @@ impl Home {
                 is_restless,
                 is_plain,
                 relatives,
+                job,
                 is_whole_job,
                 is_client,
                 is_asked_for,
@@ -230,6 +231,7 @@ impl Home {
                 self.resources.ipc.is_asked_for = is_asked_for;
                 self.resources.folders.is_whole_job = is_whole_job;
                 (self.resources.sockets.relatives, self.resources.sockets.is_client) = (relatives, is_client);
+                self.resources.sockets.job = job;
                 let how = MoveParams { dry_run, manner, is_restless, is_plain };
                 return Ok(order::order_move(self, id, target, how, Duration::from_millis(timeout_ms)));
             }

@@ -10,7 +10,9 @@ use crate::syscalls::policy::Differences;
 use homefs::{Hold, HostHooks, InterruptReply};
 use linux::path_call::PathCall;
 use net::mirror::Carrier;
+use net::mirror::host::Home;
 use std::io;
+use std::os::fd::OwnedFd;
 use std::sync::{Arc, Weak, mpsc};
 use std::time::{Duration, Instant};
 use wire::parcel::Parcel;
@@ -108,11 +110,31 @@ fn send_closes(shared: &Arc<Shared>) {
 }
 
 /// The way home for the pump of mirrored sockets.
-pub fn carrier(shared: &Arc<Shared>) -> Arc<dyn Carrier> {
+pub fn way_home(shared: &Arc<Shared>) -> Arc<dyn Home> {
     Arc::new(ToPump(Arc::downgrade(shared)))
 }
 
 struct ToPump(Weak<Shared>);
+
+impl Home for ToPump {
+    fn suspend_write_behind(&self, is_suspended: bool) -> bool {
+        let suspend = |shared: Arc<Shared>| Some(shared.stay.view.get()?.suspend_write_behind(is_suspended));
+        self.0.upgrade().and_then(suspend) == Some(true)
+    }
+
+    fn copy_of_socket(&self, inode: u64) -> Option<OwnedFd> {
+        let (name, guests) = (format!("socket:[{inode}]"), self.0.upgrade()?.stay.all_guests());
+        let mut all =
+            guests.into_iter().flat_map(|pid| linux::proc::fds(pid).into_iter().map(move |fd| (pid, fd)));
+        let (pid, fd) = all.find(|(pid, fd)| {
+            linux::proc::link(*pid, &format!("fd/{fd}")).is_ok_and(|link| link == name.as_bytes())
+        })?;
+        // The guest may have given the number to another file meanwhile.
+        linux::fd::copy_of(pid, fd)
+            .ok()
+            .filter(|copy| nix::sys::stat::fstat(copy).is_ok_and(|it| it.st_ino == inode))
+    }
+}
 
 impl Carrier for ToPump {
     fn send_earlier_effects(&self) {
@@ -211,6 +233,10 @@ impl SupervisorHooks for Hooks {
 
     fn make_in_freeze(&self, call: Box<dyn FrozenCall>) {
         self.shared.stay.sender.push(Event::FrozenCall(call));
+    }
+
+    fn uses_locks(&self) {
+        self.shared.resources.sockets.mirrors.forbid_direct_paths();
     }
 
     fn wants_deputies(&self) {

@@ -71,6 +71,9 @@ pub struct HostArgs {
     /// The name of the control group in which guests with limits get their own.
     #[arg(long, default_value = "mos-limited")]
     pub limited_group: String,
+    /// The setting `trusted_network`.
+    #[arg(long)]
+    pub trusted_network: bool,
     /// A folder of the setting `shared`.
     #[arg(long)]
     pub shared: Vec<PathBuf>,

@@ -10,8 +10,10 @@ use crate::stay::{Event, Stay};
 use cluster_key::ClusterKey;
 use linux::wait;
 use machine::files;
+use net::mirror::Underlay;
 use nix::fcntl::{FcntlArg, FdFlag, fcntl};
 use std::io;
+use std::net::SocketAddr;
 use std::os::fd::OwnedFd;
 use std::sync::Arc;
 use wire::control::HostEvent;
@@ -44,9 +46,11 @@ pub fn main(args: HostArgs) -> anyhow::Result<()> {
     let key = ClusterKey::load(&args.key)?;
     // The socket must exist before home can know that this shepherd is there.
     let page_streams = PageStreams::listen(&arrivals::path(&args.control), key.server_config()?)?;
-    let stay = Arc::new(Stay::new(HomeLink::new(page_streams), inbox.sender(), control));
-    let shared = Shared::new(Arc::clone(&stay));
     let stream = std::net::TcpStream::from(connection);
+    let own = stream.local_addr().map(|own| SocketAddr::new(own.ip().to_canonical(), own.port()))?;
+    let underlay = Underlay { own, is_trusted: args.trusted_network };
+    let stay = Arc::new(Stay::new(HomeLink::new(page_streams, underlay), inbox.sender(), control));
+    let shared = Shared::new(Arc::clone(&stay));
     let sink = Box::new(Sink(Arc::clone(&shared)));
     let link = Link::accept(stream, key.server_config()?, SILENCE_LIMIT, sink)?;
     let _ = stay.home.page_streams.link.set(link.clone());

@@ -248,6 +248,7 @@ impl Job {
             is_restless: false,
             is_plain: false,
             relatives: Vec::new(),
+            job: None,
             is_whole_job: false,
             is_client: false,
             is_asked_for: false,

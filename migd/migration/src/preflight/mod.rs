@@ -172,6 +172,11 @@ fn look_at(pid: i32, to: &str, relatives: &[i32], node: &limits::NodeGroups) -> 
     let mut connections = staying::of_internet(&tables_of(&found), relatives, false);
     let mut seen = BTreeSet::new();
     connections.retain(|one| seen.insert(one.ino));
+    blockers.extend(crate::resources::sockets::staying::Staying::blockers(
+        &tables_of(&found),
+        relatives,
+        &connections,
+    ));
     let is_plain = blockers.is_empty()
         && connections.is_empty()
         && !asks_about_routes(&found)

@@ -3,6 +3,7 @@
 use super::shortage::Shortage;
 use checkpoint::image::codec;
 use homefs::Wire;
+use net::mirror::Underlay;
 use nix::errno::Errno;
 use parking_lot::Mutex;
 use std::collections::HashMap;
@@ -20,6 +21,7 @@ const ANSWER_LIMIT: Duration = Duration::from_secs(30);
 
 pub struct HomeLink {
     pub link: OnceLock<Link>,
+    pub underlay: Underlay,
     pub queue: Arc<ImageQueue>,
     pub credits: Arc<Credits>,
     pub page_streams: Arc<PageStreams>,
@@ -36,8 +38,9 @@ pub struct HomeLink {
 
 impl HomeLink {
     /// A link that is still to be accepted.
-    pub fn new(page_streams: Arc<PageStreams>) -> HomeLink {
+    pub fn new(page_streams: Arc<PageStreams>, underlay: Underlay) -> HomeLink {
         HomeLink {
+            underlay,
             page_streams,
             link: OnceLock::new(),
             queue: Arc::default(),

@@ -54,6 +54,8 @@ pub trait SupervisorHooks: Send + Sync {
     }
     /// Has a call made by its frozen thread, unless the guests are busy with a move or a checkpoint.
     fn make_in_freeze(&self, _call: Box<dyn FrozenCall>) {}
+    /// A guest is about to make a call about locks.
+    fn uses_locks(&self) {}
     /// Home is to make deputies for all processes that were forked here.
     fn wants_deputies(&self) {}
     /// Whether this is the PID of a guest of the same sandbox: calls that concern such a guest are made here.

@@ -104,6 +104,8 @@ pub enum Outcome {
     Anew,
     /// The call does not wait any more.
     Nothing,
+    /// The answer to a call that stays pinned until it has got it. The handler has closed its copies of the caller's descriptors by then.
+    Pinned(Answer),
     /// The call was answered already.
     Answered,
 }
@@ -263,6 +265,9 @@ impl Supervision {
         if rule.what == What::Return {
             return self.end_handler(call);
         }
+        if rule.what == What::Lock {
+            self.hooks.uses_locks();
+        }
         match self.handlers.iter().find_map(|handler| Some((handler.screen(self, &call, rule)?, handler))) {
             Some((Verdict::Now(outcome), _)) => self.settle(call, outcome),
             Some((Verdict::Ask(what), handler)) => self.ask(call, what, Arc::clone(handler)),
@@ -313,6 +318,7 @@ impl Supervision {
         let retreat = match outcome {
             Outcome::Nothing | Outcome::Anew => return,
             Outcome::Answered => return self.forget(&call),
+            Outcome::Pinned(answer) => return self.answer_pinned(&call, answer),
             Outcome::Filled { address, bytes, value } => return self.fill(&call, address, &bytes, value),
             Outcome::Answer(Answer::Continue) if self.continues_awake(&call) => return,
             Outcome::Answer(answer) => {

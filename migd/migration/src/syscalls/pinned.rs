@@ -21,10 +21,7 @@ impl Supervision {
     pub fn once(&self, call: &Call, decide: impl FnOnce() -> Outcome) -> Outcome {
         let Some(pinned) = self.pin(call) else { return Outcome::Nothing };
         match decide() {
-            Outcome::Answer(answer) => {
-                pinned.answer(answer);
-                Outcome::Answered
-            }
+            Outcome::Answer(answer) => pinned.end(answer),
             other => other,
         }
     }
@@ -47,6 +44,12 @@ impl Supervision {
         }
     }
 
+    pub(super) fn answer_pinned(&self, call: &Call, answer: Answer) {
+        self.secure_answer(call);
+        // ENOENT: the thread was killed.
+        let _ = seccomp::answer(self.listener.as_fd(), call.id, answer);
+    }
+
     /// Pins a call. `None`: it has been let go.
     pub fn pin(&self, call: &Call) -> Option<Pinned<'_>> {
         let mut waiting = self.waiting.lock();
@@ -64,11 +67,13 @@ impl Pinned<'_> {
     }
 
     pub fn answer(mut self, answer: Answer) {
-        if let Some(call) = self.call.take() {
-            self.shared.secure_answer(&call);
-            // ENOENT: the thread was killed.
-            let _ = seccomp::answer(self.shared.listener.as_fd(), call.id, answer);
-        }
+        self.call.take().inspect(|call| self.shared.answer_pinned(call, answer));
+    }
+
+    /// Has the call answered when its handler has returned. A copy of a socket that the caller closes next would keep its address taken.
+    pub fn end(self, answer: Answer) -> Outcome {
+        self.has_ended();
+        Outcome::Pinned(answer)
     }
 }
 

@@ -2,8 +2,8 @@
 //!
 //! A macvlan joins the job to the local network. It cannot reach the device below it, so a veth joins the job to its node.
 
-use super::rtnetlink::{Rtnetlink, family, link};
 use super::{AddressError, During, Result, gate, wait_until};
+use crate::rtnetlink::{Rtnetlink, family, link, set};
 use checkpoint::inspect::sockets::own_address::DEVICE;
 use ipnet::IpNet;
 use netlink_packet_route::RouteNetlinkMessage as Message;
@@ -12,7 +12,7 @@ use netlink_packet_route::link::{
     InfoData, InfoKind, InfoMacVlan, InfoVeth, LinkAttribute, LinkFlags, LinkInfo, MacVlanMode,
 };
 use netlink_packet_route::route::{RouteAttribute, RouteFlags, RouteProtocol};
-use std::fs::{self, File};
+use std::fs::File;
 use std::io;
 use std::net::IpAddr;
 use std::os::fd::AsRawFd;
@@ -43,14 +43,6 @@ const SETTINGS: [(&str, &str); 11] = [
     ("mptcp/enabled", "0"),
     ("ipv4/tcp_orphan_retries", "1"),
 ];
-
-/// Changes a setting of the caller's network namespace, if the kernel has it.
-pub fn set(name: &str, value: &str) -> io::Result<()> {
-    match fs::write(format!("/proc/sys/net/{name}"), value) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
-        done => done,
-    }
-}
 
 /// Gives the caller's network namespace its settings.
 pub fn configure(ip: IpAddr) -> Result<()> {
@@ -84,7 +76,7 @@ fn local_network(node: &Rtnetlink, ip: IpAddr) -> Result<(u32, IpNet)> {
     }
     match all
         .into_iter()
-        .filter(|(device, _)| *device != gate::LOOPBACK)
+        .filter(|(device, _)| *device != crate::rtnetlink::LOOPBACK)
         .max_by_key(|(_, own)| own.prefix_len())
     {
         Some((_, own)) if ip == own.network() || ip.is_ipv4() && ip == own.broadcast() => {

@@ -1,7 +1,7 @@
 //! Ethernet frames of a job's address, by packet sockets (packet(7)): those that come while its namespace is closed, and the questions and
 //! announcements of RFC 5227 and RFC 4861.
 
-use super::gate::{self, LOAD_TYPE, skip_if, verdict};
+use super::gate::{LOAD_TYPE, skip_if, verdict};
 use checkpoint::inspect::sockets::own_address::DEVICE;
 use etherparse::icmpv6::NeighborAdvertisementHeader;
 use etherparse::{
@@ -199,7 +199,8 @@ impl Tap {
                 Err(errno) => return Err(errno.into()),
             };
             let is_diverted = from.is_some_and(|from| {
-                (from.ifindex() as u32, from.pkttype()) == (gate::LOOPBACK, libc::PACKET_OTHERHOST)
+                (from.ifindex() as u32, from.pkttype())
+                    == (crate::rtnetlink::LOOPBACK, libc::PACKET_OTHERHOST)
             });
             match meaning(self.buffer.get(PREFIX..length).unwrap_or_default(), self.ip) {
                 Meaning::Nothing => {}

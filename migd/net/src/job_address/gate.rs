@@ -3,17 +3,14 @@
 //! The first filter decides. The second one sends what that leaves to the loopback device, where the frames are for another Ethernet
 //! address. So only a packet socket gets them there, and each frame reaches either it or the job's sockets.
 
-use super::rtnetlink::Rtnetlink;
+use crate::rtnetlink::{LOOPBACK, Rtnetlink, bpf_filter, clsact};
 use netlink_packet_core::{DefaultNla, Nla};
 use netlink_packet_route::RouteNetlinkMessage as Message;
 use netlink_packet_route::tc::{
-    TcActionAttribute, TcActionGeneric, TcActionMirrorOption, TcActionOption, TcActionType, TcAttribute,
-    TcBpfFlags, TcFilterBpfOption, TcHandle, TcMessage, TcMirror, TcMirrorActionType, TcOption,
+    TcActionAttribute, TcActionGeneric, TcActionMirrorOption, TcActionOption, TcActionType, TcBpfFlags,
+    TcFilterBpfOption, TcHandle, TcMirror, TcMirrorActionType, TcOption,
 };
 use std::io;
-
-/// The index of the loopback device in any namespace.
-pub const LOOPBACK: u32 = 1;
 
 /// Verdicts of linux/pkt_cls.h.
 const NEXT_FILTER: u32 = u32::MAX;
@@ -49,14 +46,9 @@ fn filter(device: u32, priority: u16, program: &[Instruction], more: TcOption) -
     /// `TCA_BPF_OPS_LEN` and `TCA_BPF_OPS`.
     const LENGTH: u16 = 4;
     const CODE: u16 = 5;
-    let mut filter = TcMessage::default();
-    (filter.header.index, filter.header.handle) = (device as i32, TcHandle::new(0, 1));
-    filter.header.parent = TcHandle::new(u16::MAX, TcHandle::MIN_INGRESS);
-    filter.header.info = u32::from(priority) << 16 | u32::from((libc::ETH_P_ALL as u16).to_be());
     let length = (program.len() as u16).to_ne_bytes();
     let options = vec![other(LENGTH, length.into()), other(CODE, program.concat()), more];
-    filter.attributes = vec![TcAttribute::Kind("bpf".into()), TcAttribute::Options(options)];
-    Message::NewFilter(filter)
+    bpf_filter(device, TcHandle::MIN_INGRESS, priority, options)
 }
 
 /// `TCA_BPF_ACT` with one action, which redirects to the loopback device.
@@ -74,11 +66,7 @@ fn to_loopback() -> io::Result<TcOption> {
 
 /// Gives a device its filters, which keep everything out.
 pub fn install(namespace: &Rtnetlink, device: u32) -> io::Result<()> {
-    let mut qdisc = TcMessage::default();
-    (qdisc.header.index, qdisc.header.parent) = (device as i32, TcHandle::CLSACT);
-    qdisc.header.handle = TcHandle::new(u16::MAX, 0);
-    qdisc.attributes = vec![TcAttribute::Kind("clsact".into())];
-    namespace.add(Message::NewQdisc(qdisc))?;
+    namespace.add(clsact(device))?;
     set(namespace, device, false)?;
     namespace.add(filter(device, 2, &[verdict(u32::MAX)], to_loopback()?))
 }

@@ -11,7 +11,7 @@
 //! | `departure`, `arrival` | the two ends of a move |
 //! | `repair` | reads and rebuilds one connection |
 //! | `backlog` | does so for those that wait to be accepted |
-//! | `segments`, `rtnetlink` | talk to the kernel as a peer, and as an administrator |
+//! | `segments` | talks to the kernel as a peer |
 
 mod arrival;
 mod backlog;
@@ -21,7 +21,6 @@ mod frames;
 mod gate;
 mod network;
 mod repair;
-mod rtnetlink;
 mod segments;
 
 pub use arrival::Arrival;

@@ -2,8 +2,8 @@
 
 use super::devices::{self, TO_NODE};
 use super::frames::{Announcer, Tap};
-use super::rtnetlink::{Rtnetlink, host_route, link};
 use super::{AddressError, During, Result, gate};
+use crate::rtnetlink::{Rtnetlink, host_route, link};
 use checkpoint::inspect::sockets::own_address::DEVICE;
 use linux::namespaces::{Namespaces, in_first_network};
 use linux::{proc, sock_diag};
@@ -170,13 +170,13 @@ impl Network {
         self.job.set_flags(self.device.0, LinkFlags::NoArp, true).during("switching ARP off")?;
         self.unroute_node().during("removing its routes to the node")?;
         // The sockets of killed processes would keep the namespace for minutes, waiting for answers.
-        self.within(|| devices::set("ipv4/tcp_orphan_retries", "1").during("changing a setting"))?;
+        self.within(|| crate::rtnetlink::set("ipv4/tcp_orphan_retries", "1").during("changing a setting"))?;
         Ok(neighbours)
     }
 
     /// Opens the namespace, without telling the network.
     pub(super) fn open_quietly(&self, neighbours: &[(IpAddr, [u8; 6])]) -> Result<()> {
-        self.within(|| devices::set("ipv4/tcp_orphan_retries", "0").during("changing a setting"))?;
+        self.within(|| crate::rtnetlink::set("ipv4/tcp_orphan_retries", "0").during("changing a setting"))?;
         self.job.set_flags(self.device.0, LinkFlags::NoArp, false).during("switching ARP on")?;
         // The kernel asks for a neighbour that it has no room for.
         neighbours.iter().for_each(|neighbour| _ = self.job.add_neighbour(self.device.0, *neighbour));

@@ -14,14 +14,17 @@
 //! - Home accepts a connection only for a guest that is in accept(2). Until then a *bell*, a connection of the host shepherd's own,
 //!   makes the guest's listener readable.
 //!
-//! The same pumps carry the datagrams of UDP.
+//! The same pumps carry the datagrams of UDP. Two mirrors whose real sockets are connected with each other take a [direct path](direct).
 
+mod direct;
 pub mod home;
 pub mod host;
 pub mod options;
 mod packets;
 mod pump;
+mod repair;
 mod unwritten;
 
+pub use direct::Underlay;
 pub use packets::{Description, Ends, Id, Listener};
 pub use pump::Carrier;

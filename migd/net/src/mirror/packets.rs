@@ -1,5 +1,6 @@
 //! The messages between the two pumps. A frame of the link has a list of them.
 
+use super::direct::{Note, Origins};
 use checkpoint::image::sockets::SocketOption;
 use checkpoint::inspect::sockets::file_number;
 use linux::{socket, socket_address as address};
@@ -32,6 +33,11 @@ impl Ends {
         let [local, peer] =
             [local, peer].map(|name| address::read(&name).filter(|at| !address::is_scoped(at.ip())));
         Some(Ends { family, local: local?, peer: peer? })
+    }
+
+    /// Whether the peer is a process of home's too, and the connection could take a [direct path](super::direct).
+    pub fn may_go_directly(&self) -> bool {
+        self.peer.is_ipv4() && (self.peer.ip().is_loopback() || self.peer.ip() == self.local.ip())
     }
 }
 
@@ -131,6 +137,15 @@ pub enum ToHome {
     Unheard(Listener),
     /// A connected socket has sent this.
     Datagram(Datagram),
+    /// For the host of the connection's other end.
+    Note(Id, Note),
+    /// The host is done with a pairing. It says so once for each. `has_failed`: the next attempt should wait.
+    Unpair {
+        id: Id,
+        has_failed: bool,
+    },
+    /// A guest uses locks, so no connection is to be paired any more.
+    UsesLocks,
 }
 
 /// A message of home's pump.
@@ -166,6 +181,11 @@ pub enum ToHost {
         ticket: u64,
         result: Result<(Id, Description, Vec<u8>), i32>,
     },
+    /// The other end of the connection has a mirror too, whose host gets the notes.
+    Paired(Id, Origins),
+    Note(Id, Note),
+    /// No further note will come.
+    Unpaired(Id),
 }
 
 /// A message that may have bytes of a program's.
@@ -177,6 +197,7 @@ impl Packet for ToHome {
     fn bytes(&self) -> usize {
         match self {
             ToHome::Data(_, Part { bytes, .. }) | ToHome::Datagram(Datagram { bytes, .. }) => bytes.len(),
+            ToHome::Note(_, note) => note.bytes(),
             _ => 0,
         }
     }
@@ -186,6 +207,7 @@ impl Packet for ToHost {
     fn bytes(&self) -> usize {
         match self {
             ToHost::Data(_, bytes) | ToHost::Datagram { datagram: Datagram { bytes, .. }, .. } => bytes.len(),
+            ToHost::Note(_, note) => note.bytes(),
             _ => 0,
         }
     }

@@ -9,7 +9,7 @@ use std::path::Path;
 use toml::de::DeTable;
 
 /// The settings at the top of the file.
-const KEYS: [&str; 25] = [
+const KEYS: [&str; 26] = [
     "name",
     "listen",
     "advertise",
@@ -23,6 +23,7 @@ const KEYS: [&str; 25] = [
     "speed",
     "guest_group",
     "balance",
+    "trusted_network",
     "stop_deadline_secs",
     "file_cache",
     "web",

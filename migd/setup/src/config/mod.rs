@@ -85,6 +85,10 @@ pub struct Settings {
     #[arg(long, value_name = "BOOL", value_parser = on_or_off)]
     #[serde(deserialize_with = "as_switch")]
     pub balance: Option<bool>,
+    /// Whether processes of one job may talk from host to host without encryption (default false)
+    #[arg(long, value_name = "BOOL", value_parser = on_or_off)]
+    #[serde(deserialize_with = "as_switch")]
+    pub trusted_network: Option<bool>,
     /// At SIGTERM, how long to try to bring processes home, seconds (default: what their size needs)
     #[arg(long, value_name = "SECS")]
     pub stop_deadline_secs: Option<u64>,
@@ -149,6 +153,8 @@ pub struct Config {
     pub guest_group: Option<PathBuf>,
     /// How long the daemon tries to bring processes home after SIGTERM, seconds; absent: what their size needs.
     pub stop_deadline_secs: Option<u64>,
+    /// Direct paths between guests need no encryption.
+    pub trusted_network: bool,
     /// Most bytes of the copies of guests' files in the state directory.
     pub file_cache_bytes: u64,
     /// The web page and the metrics, if they are on.
@@ -194,6 +200,7 @@ impl Config {
             ("speed", self.capacity.speed != other.capacity.speed),
             ("guest_group", self.guest_group != other.guest_group),
             ("stop_deadline_secs", self.stop_deadline_secs != other.stop_deadline_secs),
+            ("trusted_network", self.trusted_network != other.trusted_network),
             ("file_cache", self.file_cache_bytes != other.file_cache_bytes),
             ("web", self.web != other.web),
             ("event_hook", self.event_hook != other.event_hook),
@@ -333,6 +340,7 @@ impl Settings {
             guest_group: self.guest_group.or(below.guest_group),
             balance: self.balance.or(below.balance),
             stop_deadline_secs: self.stop_deadline_secs.or(below.stop_deadline_secs),
+            trusted_network: self.trusted_network.or(below.trusted_network),
             file_cache: self.file_cache.or(below.file_cache),
             web: self.web.or(below.web),
             web_cert: self.web_cert.or(below.web_cert),
@@ -395,6 +403,7 @@ impl Settings {
             },
             guest_group: self.guest_group,
             stop_deadline_secs: self.stop_deadline_secs,
+            trusted_network: self.trusted_network.unwrap_or(false),
             file_cache_bytes: self.file_cache.as_deref().and_then(parse_size).unwrap_or(2 << 30),
             web,
             event_hook: self.event_hook,

@@ -2,6 +2,7 @@
 
 mod backlogs;
 mod clients;
+mod direct;
 mod home_sockets;
 mod in_flight;
 mod loopback;

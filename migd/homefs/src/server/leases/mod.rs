@@ -37,6 +37,7 @@ struct State {
     /// Ended leases of which hosts have yet to hear.
     recalls: Vec<Object>,
     evicted: Instant,
+    are_withheld: bool,
 }
 
 impl State {
@@ -71,6 +72,7 @@ impl State {
 
     /// Watches a node, if there is room.
     fn watch(&mut self, node: &Node) -> Option<&mut watches::Watch> {
+        (!self.are_withheld).then_some(())?;
         let is_full = self.grantor.count() >= MOST_LEASES || self.watches.lack_room_for(node.id);
         if is_full {
             (self.evicted.elapsed() >= EVICTS_EVERY).then_some(())?;
@@ -104,6 +106,7 @@ impl Leases {
             watches: Watches::new(among),
             recalls: Vec::new(),
             evicted: Instant::now(),
+            are_withheld: false,
         }))
     }
 
@@ -175,6 +178,14 @@ impl Leases {
     pub fn recall_all(&self, shared: &Shared) {
         self.0.lock().end_all();
         self.tell(shared);
+    }
+
+    /// Ends all leases and grants none, or grants them again. The recalls go with the next message.
+    pub fn withhold(&self, are_withheld: bool) {
+        let mut state = self.0.lock();
+        if !std::mem::replace(&mut state.are_withheld, are_withheld) && are_withheld {
+            state.end_all();
+        }
     }
 
     /// Ends the leases of a node that no host knows any more.

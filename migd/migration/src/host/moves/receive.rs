@@ -40,6 +40,7 @@ use linux::proc;
 use linux::time_namespace::{Offsets, clocks_ns};
 use linux::userfaultfd::Tracking;
 use machine::process;
+use net::mirror::host::Place;
 use std::collections::{HashMap, VecDeque};
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
 use std::path::Path;
@@ -95,11 +96,13 @@ pub fn prepare(host: &mut Host) -> anyhow::Result<()> {
     sandbox.settle(&setup).context("making the guest's place")?;
     host.shared.resources.address.furnish(sandbox.init()).context("giving it its address")?;
     let has_address = host.shared.resources.address.is_there();
-    host.shared.resources.sockets.mirrors.set_place(
-        hooks::carrier(&host.shared),
-        sandbox.init(),
+    let (home, underlay) = (hooks::way_home(&host.shared), host.stay.home.underlay);
+    host.shared.resources.sockets.mirrors.set_place(Place {
+        home,
+        underlay,
+        pid: sandbox.init(),
         has_address,
-    );
+    });
     let group =
         LimitedGroup::make(welcome.limits, host.args.guest_group.as_deref(), &host.args.limited_group);
     sandbox.set_group(group.context("giving it the limits of its control group")?);

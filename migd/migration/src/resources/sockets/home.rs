@@ -36,6 +36,8 @@ use wire::session::{AT_HOME_ONLY, Reply};
 pub struct AtHome {
     /// The other processes of the job, as the last order to move has named them.
     pub relatives: Vec<i32>,
+    /// The number of the job, as that order has said.
+    pub job: Option<u64>,
     /// The job has come home for a socket that only home can serve before, as that order has said.
     pub is_client: bool,
     /// A freeze has found a connection that the look before it had not.
@@ -64,7 +66,9 @@ fn leads_to_daemon(socket: BorrowedFd<'_>) -> bool {
 impl HomeSide for AtHome {
     fn prepare(&mut self, job: &Job, found: &Inventories) -> Result<(), MoveError> {
         self.any_stay =
-            !Staying::of(job, &preflight::tables_of(found), &self.relatives, true)?.forwarded.is_empty();
+            !Staying::of(job.has_checkpoints(), &preflight::tables_of(found), &self.relatives, true)?
+                .forwarded
+                .is_empty();
         self.any_stay |= preflight::asks_about_routes(found);
         if self.any_stay && job.has_checkpoints() {
             let what = "a socket to another process, which a job with checkpoints cannot use away; files and pipes it can";
@@ -84,6 +88,8 @@ impl HomeSide for AtHome {
 
     fn hold(&mut self, _: &Job, images: &[ProcessImage]) -> Result<(), MoveError> {
         self.addresses.keep(images);
+        let has_locks = images.iter().flat_map(|image| &image.files.files).any(|file| !file.locks.is_empty());
+        self.real.set_job(self.job.filter(|_| !has_locks && !self.relatives.is_empty()));
         Ok(())
     }
 
@@ -295,7 +301,7 @@ impl AtHome {
     /// Has the sockets of frozen processes that stay be treated like pipes to others.
     pub fn leave_sockets(&mut self, job: &Job, images: &mut [ProcessImage]) -> Result<(), MoveError> {
         let tables: Vec<_> = images.iter().map(|image| (image.pid, &image.files)).collect();
-        let staying = Staying::of(job, &tables, &self.relatives, self.any_stay)?;
+        let staying = Staying::of(job.has_checkpoints(), &tables, &self.relatives, self.any_stay)?;
         // Workers connect just after their start, when the balancer moves them. The next attempt knows of these sockets.
         if !self.any_stay && !staying.forwarded.is_empty() {
             // The sockets of a script are gone by then, and it has new ones in the next freeze.

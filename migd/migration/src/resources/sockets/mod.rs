@@ -3,7 +3,7 @@
 pub mod home;
 mod host;
 mod messages;
-mod staying;
+pub mod staying;
 
 pub use home::AtHome;
 pub use host::OnHost;

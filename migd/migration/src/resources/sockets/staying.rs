@@ -1,7 +1,6 @@
 //! Sorts the sockets that stay at home ([`staying`]) by the way in which a guest uses them.
 
 use crate::error::MoveError;
-use crate::job::Job;
 use crate::resources::files::home::held_by_others;
 use api::Blocker;
 use checkpoint::image::{FileKind, FilesImage};
@@ -26,12 +25,12 @@ pub struct Staying {
 impl Staying {
     /// Looks at the tables of processes that move together. `with_common`: see [`staying::among`].
     pub fn of(
-        job: &Job,
+        has_checkpoints: bool,
         tables: &[(i32, &FilesImage)],
         relatives: &[i32],
         with_common: bool,
     ) -> Result<Staying, MoveError> {
-        let internet = staying::of_internet(tables, relatives, job.has_checkpoints());
+        let internet = staying::of_internet(tables, relatives, has_checkpoints);
         let mut left = staying::among(tables, with_common);
         left.extend(internet.iter().map(|one| one.ino));
         let shared = held_by_others(tables, |file, _| {
@@ -47,10 +46,7 @@ impl Staying {
                 // Programs know a service manager's stream by its inode number (`JOURNAL_STREAM`), which a mirror does not have.
                 let is_standard = fd <= libc::STDERR_FILENO && !sockets::is_internet(copy.as_fd());
                 // No checkpoint could have a mirror.
-                if !shared.contains(&ino)
-                    && !is_standard
-                    && !job.has_checkpoints()
-                    && can_be_mirrored(copy.as_fd())
+                if !shared.contains(&ino) && !is_standard && !has_checkpoints && can_be_mirrored(copy.as_fd())
                 {
                     sorted.mirrored.insert(ino);
                 } else if can_serve(copy.as_fd()) {
@@ -66,6 +62,21 @@ impl Staying {
         sorted.forwards_to_others =
             internet.iter().any(|one| !one.is_of_job && sorted.forwarded.contains(&one.ino));
         Ok(sorted)
+    }
+
+    /// The reasons why such connections of running processes could not be used from away.
+    pub fn blockers(
+        tables: &[(i32, &FilesImage)],
+        relatives: &[i32],
+        connections: &[staying::Staying],
+    ) -> Vec<Blocker> {
+        // Only a slow look at all processes tells whether others have a socket too.
+        let is_odd =
+            |one: &staying::Staying| copy_of(one.pid, one.fd).is_ok_and(|copy| !can_serve(copy.as_fd()));
+        match connections.iter().any(is_odd).then(|| Staying::of(false, tables, relatives, true)) {
+            Some(Err(MoveError::Blocked(blockers))) => blockers,
+            _ => Vec::new(),
+        }
     }
 
     pub fn has(&self, ino: u64) -> bool {

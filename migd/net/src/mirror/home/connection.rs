@@ -2,8 +2,10 @@
 
 use super::overrides::Overrides;
 use super::peeking::Peeking;
+use crate::mirror::direct::Origins;
 use crate::mirror::options::{self, Defaults, set_number};
 use crate::mirror::packets::{Description, Ends, Id, PART, Stage, ToHome, ToHost};
+use crate::mirror::repair;
 use crate::mirror::unwritten::Unwritten;
 use checkpoint::dump::sockets::options::SO_BUF_LOCK;
 use checkpoint::inspect::sockets::internet::{state, tcp_state};
@@ -168,6 +170,38 @@ impl Connection {
             (Attempt::JustMade | Attempt::Made, _) => Stage::Shut,
         };
         Description { ends: self.ends, options: self.options.own().to_vec(), owner: self.owner, stage }
+    }
+
+    pub fn ends(&self) -> Option<Ends> {
+        self.ends
+    }
+
+    /// `None`: the connection is not open both ways, or home may not look at its sequence numbers.
+    pub fn origins(&self) -> Option<Origins> {
+        let socket = self.socket.as_fd();
+        let look = || {
+            let written = repair::next_of(socket, repair::SEND_QUEUE)?;
+            loop {
+                let (next, unread) =
+                    (repair::next_of(socket, repair::RECEIVE_QUEUE)?, socket::queued(socket, false)?);
+                if repair::next_of(socket, repair::RECEIVE_QUEUE)? == next {
+                    return Ok((written, next.wrapping_sub(unread as u32)));
+                }
+            }
+        };
+        let (written, taken) = repair::during(socket, look).ok()?;
+        // The peer's end takes a number too.
+        (self.ending == Ending::Open && tcp_state(socket) == state::ESTABLISHED).then(|| Origins {
+            sent: written.wrapping_add(self.unwritten.len() as u32).wrapping_sub(self.received as u32),
+            received: taken.wrapping_sub(self.peeking.taken() as u32),
+        })
+    }
+
+    /// Resets the connection, so that the peer does not take a part of the stream for all of it.
+    pub fn abort(&mut self) {
+        self.unwritten = Unwritten::default();
+        // A disconnection sends a reset (`tcp_disconnect`).
+        let _ = socket::connect(self.socket.as_fd(), &address::UNSPECIFIED);
     }
 
     /// Notes that the mirror waits for the result of the attempt to connect, however quick that has been.
@@ -376,13 +410,11 @@ impl Connection {
 
     /// Ends the connection as the guest has. Deputies may keep the socket open for a moment.
     pub fn close(mut self) {
-        let socket = self.socket.as_fd();
-        self.options.set(socket);
+        self.options.set(self.socket.as_fd());
         if self.ends.is_some()
             && (self.ending == Ending::Closed { resets: true } || !self.unwritten.is_empty())
         {
-            // A disconnection sends a reset (`tcp_disconnect`).
-            let _ = socket::connect(socket, &address::UNSPECIFIED);
+            self.abort();
         }
     }
 

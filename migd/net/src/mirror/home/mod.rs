@@ -4,6 +4,7 @@ mod connection;
 mod datagrams;
 mod doors;
 mod overrides;
+mod pairs;
 mod peeking;
 
 use super::options::Defaults;
@@ -16,6 +17,7 @@ use doors::Doors;
 use homefs::{HandleKind, HomeView};
 use nix::errno::Errno;
 use nix::sys::epoll::EpollFlags;
+use pairs::Pairs;
 use std::collections::{HashMap, VecDeque};
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
@@ -44,6 +46,7 @@ impl Default for RealSockets {
     fn default() -> RealSockets {
         RealSockets(Pump::new(|poller| Sockets {
             doors: Doors::new(Arc::clone(&poller)),
+            pairs: Pairs::new(Arc::clone(&poller)),
             poller,
             connections: HashMap::new(),
             ready: VecDeque::new(),
@@ -60,6 +63,11 @@ impl RealSockets {
     /// Takes the socket of a handle, which stays open until the guests have closed its mirror.
     pub fn add(&self, view: &HomeView, id: Id) -> io::Result<Description> {
         self.0.change(|all| all.add(view, id))
+    }
+
+    /// Names the job of processes that leave home, whose connections with its other guests may take a [direct path](super::direct).
+    pub fn set_job(&self, job: Option<u64>) {
+        self.0.change(|all| all.pairs.job = job);
     }
 
     /// Names the target of a move.
@@ -80,6 +88,8 @@ impl RealSockets {
         self.0.change(|all| {
             let Some(host) = all.next_host.take_if(|next| next.number() == number) else { return };
             (all.host, all.outbox) = (Some(host), Vec::new());
+            all.pairs.clear();
+            all.choose_leases();
             Vec::from_iter(all.connections.keys().copied()).into_iter().for_each(|id| all.attach(id));
         });
     }
@@ -116,10 +126,14 @@ impl RealSockets {
         self.0.change(|all| {
             all.doors.set(Vec::new(), false);
             let host = all.host.take();
-            for (_, connection) in all.connections.drain() {
+            for (id, mut connection) in all.connections.drain() {
                 all.poller.forget(connection.as_fd());
+                if all.pairs.remove(id) {
+                    connection.abort();
+                }
                 connection.release(host.as_ref().map(|host| host.view()));
             }
+            host.inspect(|host| host.view().withhold_leases(false));
             (all.next_host, all.outbox, all.ready, all.stuck) = Default::default();
         });
     }
@@ -133,6 +147,7 @@ struct Sockets {
     /// The keys of sockets that need the job at home, each with the time at which the pump asks for that again.
     stuck: HashMap<Id, Instant>,
     doors: Doors,
+    pairs: Pairs,
     defaults: Defaults,
     /// The host on which the guests run.
     host: Option<Arc<dyn Host>>,
@@ -186,8 +201,21 @@ impl Sockets {
                 return self.doors.send(from, to, &bytes, &mut self.outbox);
             }
             ToHome::Unheard(listener) => return self.doors.listen_again(&listener),
-            ToHome::Data(id, _)
-            | ToHome::End(id)
+            ToHome::UsesLocks => return self.pairs.job = None,
+            ToHome::Unpair { id, has_failed } => {
+                self.pairs.end(id, has_failed);
+                return self.choose_leases();
+            }
+            ToHome::Note(id, ref note) if self.pairs.send(id, note).is_ok() => return,
+            ToHome::Note(id, _) => {
+                self.connections.get_mut(&id).into_iter().for_each(Connection::abort);
+                return;
+            }
+            ToHome::Data(id, _) => {
+                self.count_message(id);
+                id
+            }
+            ToHome::End(id)
             | ToHome::Read(id, _)
             | ToHome::SetOption(id, _)
             | ToHome::TookError(id)
@@ -222,6 +250,21 @@ impl Sockets {
         Ok((id, description, peer))
     }
 
+    fn count_message(&mut self, id: Id) {
+        let ends = self.connections.get(&id).and_then(Connection::ends);
+        self.pairs.count(id, ends).into_iter().for_each(|other| self.pair(id, other));
+    }
+
+    fn pair(&mut self, id: Id, other: OwnedFd) {
+        self.outbox.extend(self.pairs.begin(id, other, || self.connections.get(&id)?.origins()));
+        self.choose_leases();
+    }
+
+    /// A message on a direct path would overtake the recall of a lease.
+    fn choose_leases(&self) {
+        self.host.as_ref().inspect(|host| host.view().withhold_leases(self.pairs.is_any_paired()));
+    }
+
     /// Asks for the way home, for the sake of the connection or door that has a key.
     fn retreat(&mut self, key: u64, reason: &str) {
         self.stuck.entry(key).or_insert_with(|| {
@@ -240,6 +283,8 @@ impl Sockets {
             self.poller.forget(connection.as_fd());
             connection.close();
             view.let_close(id);
+            self.pairs.remove(id);
+            self.choose_leases();
         }
     }
 }
@@ -250,6 +295,8 @@ impl Side for Sockets {
     fn note(&mut self, key: u64, events: EpollFlags) {
         if key >= doors::FIRST_KEY {
             self.doors.pass_on(key, &mut self.outbox).unwrap_or_else(|what| self.retreat(key, what));
+        } else if let Some(id) = key.checked_sub(pairs::FIRST_KEY) {
+            self.pairs.receive(id, &mut self.outbox).into_iter().for_each(|other| self.pair(id, other));
         } else if self.connections.get_mut(&key).is_some_and(|connection| connection.note(events)) {
             self.ready.push_back(key);
         }
@@ -267,7 +314,11 @@ impl Side for Sockets {
             self.write(host.view(), id);
             let Some(connection) = self.connections.get_mut(&id) else { continue };
             match connection.read(id, &mut self.outbox) {
-                Read::All(count) => bytes += count,
+                Read::All(0) => {}
+                Read::All(count) => {
+                    bytes += count;
+                    self.count_message(id);
+                }
                 Read::Some(count) => {
                     bytes += count;
                     self.ready.push_back(id);

@@ -29,6 +29,10 @@ impl Peeking {
         }
     }
 
+    pub fn taken(&self) -> u64 {
+        self.taken
+    }
+
     /// Runs `look` on a socket that has no offset.
     pub fn without_offset<T>(&self, socket: BorrowedFd<'_>, look: impl FnOnce() -> T) -> T {
         let set = |offset| {

@@ -1,6 +1,7 @@
-//! Packets in the name of a peer, by which a mirror learns how the attempt of its real socket to connect has ended.
+//! Packets in the name of a peer, by which a mirror learns how the attempt of its real socket to connect has ended, and other news
+//! for which it has no far end.
 
-use super::network::SEGMENT;
+use super::network::segments;
 use crate::mirror::packets::Ends;
 use etherparse::icmpv4::DestUnreachableHeader;
 use etherparse::icmpv6::DestUnreachableCode;
@@ -43,14 +44,20 @@ pub fn packet(from: IpAddr, to: IpAddr) -> Option<PacketBuilderStep<IpHeaders>> 
 }
 
 /// The answer to the SYN before the sequence number `next`. The peer's own numbers begin at 0.
-pub fn answer(Ends { local, peer, .. }: Ends, next: u32, verdict: Verdict) -> Option<Vec<u8>> {
+pub fn answer(ends @ Ends { local, peer, .. }: Ends, next: u32, verdict: Verdict) -> Option<Vec<u8>> {
     let mut bytes = Vec::new();
     let segment = packet(peer.ip(), local.ip())?.tcp(peer.port(), local.port(), u32::MAX, u16::MAX).ack(next);
     match verdict {
         Verdict::Accepted => {
             use TcpOptionElement::{MaximumSegmentSize, SelectiveAcknowledgementPermitted, Timestamp};
-            let agreed = [MaximumSegmentSize(SEGMENT), SelectiveAcknowledgementPermitted, Timestamp(0, 0)];
-            segment.syn().options(&agreed).ok()?.write(&mut bytes, &[]).ok()?;
+            let (largest, is_selective) = segments(ends);
+            let agreed = [MaximumSegmentSize(largest), Timestamp(0, 0), SelectiveAcknowledgementPermitted];
+            segment
+                .syn()
+                .options(&agreed[..2 + usize::from(is_selective)])
+                .ok()?
+                .write(&mut bytes, &[])
+                .ok()?;
         }
         Verdict::Refused => segment.rst().write(&mut bytes, &[]).ok()?,
         _ => {
@@ -60,6 +67,21 @@ pub fn answer(Ends { local, peer, .. }: Ends, next: u32, verdict: Verdict) -> Op
             return unreachable(local.ip(), peer.ip(), &bytes, verdict);
         }
     }
+    Some(bytes)
+}
+
+/// A segment without data that has this sequence number, acknowledges all before another one, and offers a window.
+pub fn acknowledgement(
+    Ends { local, peer, .. }: Ends,
+    [sequence, next]: [u32; 2],
+    window: u16,
+) -> Option<Vec<u8>> {
+    let mut bytes = Vec::new();
+    packet(peer.ip(), local.ip())?
+        .tcp(peer.port(), local.port(), sequence, window)
+        .ack(next)
+        .write(&mut bytes, &[])
+        .ok()?;
     Some(bytes)
 }
 

@@ -5,6 +5,7 @@ mod datagrams;
 mod forged;
 mod mirror;
 mod network;
+mod paths;
 mod table;
 
 use super::options;
@@ -22,7 +23,23 @@ use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::sync::{Arc, mpsc};
-use table::{Place, Table};
+use std::time::{Duration, Instant};
+use table::Table;
+
+pub(super) use network::Network;
+pub use table::Place;
+
+/// The longest wait for the peers of direct paths, and the time between two looks.
+const PARTING_LIMIT: Duration = Duration::from_secs(5);
+const LOOK_EVERY: Duration = Duration::from_micros(200);
+
+/// The way home, and what the pump needs of the host shepherd.
+pub trait Home: Carrier {
+    /// See [`homefs::HostView::suspend_write_behind`].
+    fn suspend_write_behind(&self, is_suspended: bool) -> bool;
+    /// A descriptor of the guests' socket that has an inode number.
+    fn copy_of_socket(&self, inode: u64) -> Option<OwnedFd>;
+}
 
 /// A guest's socket that is a mirror.
 #[derive(Debug, Clone, Copy)]
@@ -47,9 +64,13 @@ impl Default for Mirrors {
 }
 
 impl Mirrors {
-    /// Sets the way home, and the PID of a process in the sandbox's network. `has_address`: the job has an address of its own.
-    pub fn set_place(&self, home: Arc<dyn Carrier>, pid: i32, has_address: bool) {
-        self.0.change(|table| table.place = Some(Place { home, pid, has_address }));
+    pub fn set_place(&self, place: Place) {
+        self.0.change(|table| table.place = Some(place));
+    }
+
+    /// Has all messages of the guests pass through home from here on, as one of them uses locks.
+    pub fn forbid_direct_paths(&self) {
+        self.0.change(Table::forbid_paths);
     }
 
     /// Lets the guests' sockets have any address.
@@ -205,13 +226,27 @@ impl Mirrors {
     /// Like [`Mirrors::catch_up`], after a guest has ended. Home gets all of the mirrors that this has closed.
     pub fn send_closes(&self) {
         if !self.is_empty() {
+            while self
+                .0
+                .change_and_send(Table::part_closed)
+                .is_some_and(|since| since.elapsed() < PARTING_LIMIT)
+            {
+                std::thread::sleep(LOOK_EVERY);
+            }
             self.0.change_and_send(Table::close_all_closed);
         }
     }
 
     /// Makes the real sockets complete: the guests are frozen. `copy` gives a descriptor of the mirror that has an inode number, or
     /// `None` if no guest has it. From here on home hears of no close, as this copy of the guests may be ended.
-    pub fn freeze(&self, copy: impl FnMut(u64) -> Option<Result<OwnedFd, Errno>>) -> Result<(), Errno> {
+    pub fn freeze(&self, mut copy: impl FnMut(u64) -> Option<Result<OwnedFd, Errno>>) -> Result<(), Errno> {
+        let begun = Instant::now();
+        while !self.0.change_and_send(|table| table.suspend_paths(&mut copy)) {
+            if begun.elapsed() > PARTING_LIMIT {
+                return Err(Errno::ETIMEDOUT);
+            }
+            std::thread::sleep(LOOK_EVERY);
+        }
         self.0.change_and_send(|table| table.freeze(copy))
     }
 

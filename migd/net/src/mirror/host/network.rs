@@ -1,8 +1,9 @@
 //! The network of a sandbox, in which each address is local, so that mirrors can have those of home and of its peers.
 
 use super::forged::{self, Verdict};
-use crate::mirror::options::{self, Defaults, set_number};
+use crate::mirror::options::{Defaults, set_number};
 use crate::mirror::packets::Ends;
+use crate::mirror::{direct, repair};
 use checkpoint::image::sockets::SocketOption;
 use libc::{IPPROTO_TCP, SOL_SOCKET};
 use linux::sock_diag::Finder;
@@ -15,14 +16,14 @@ use std::net::{IpAddr, SocketAddr};
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::sync::OnceLock;
 
-/// Options and values of linux/tcp.h.
-const REPAIR_ON: i32 = 1;
-const REPAIR_OFF_QUIETLY: i32 = -1;
-const RECEIVE_QUEUE: i32 = 1;
-const SEND_QUEUE: i32 = 2;
-
 /// The largest segment of a loopback device.
-pub const SEGMENT: u16 = 65_483;
+const SEGMENT: u16 = 65_483;
+
+/// The scale of the windows of a mirror that is connected without a handshake.
+pub const SCALE: u32 = 7;
+
+/// The least time after which a mirror sends a segment again, µs. Some are dropped when a direct path begins or ends.
+const RETRANSMIT_AFTER: i32 = 10_000;
 
 /// The first window of both ends, bytes. The kernel lets it grow.
 const WINDOW: u32 = 65_535;
@@ -66,6 +67,10 @@ impl Network {
         Ok(Network { namespace, own, finder, defaults: Defaults::default(), raw: Default::default() })
     }
 
+    pub fn namespace(&self) -> &File {
+        &self.namespace
+    }
+
     /// Does work in this network.
     pub fn within<T>(&self, work: impl FnOnce() -> Result<T, Errno>) -> Result<T, Errno> {
         within(&self.namespace, &self.own, work)?
@@ -83,41 +88,40 @@ impl Network {
 
     /// Connects a new socket of TCP without a handshake. Returns the far end, and the addresses that the two have.
     pub fn connect_quietly(&self, mirror: BorrowedFd<'_>, wanted: Ends) -> Result<(OwnedFd, Ends), Errno> {
-        repair(mirror, REPAIR_ON)?;
+        repair::set(mirror, repair::ON)?;
         socket::bind(mirror, &name(wanted.family, wanted.local)?)?;
         let made = with_free_port(wanted, |ends| {
-            let far_end = self.far_end(ends, None)?;
-            establish(mirror, &name(ends.family, ends.peer)?, None).map(|()| far_end)
+            let far_end = self.far_end(ends, Start::QUIET)?;
+            establish(mirror, &name(ends.family, ends.peer)?, ends, Start::QUIET).map(|()| far_end)
         })?;
-        repair(made.0.as_fd(), REPAIR_OFF_QUIETLY)?;
-        repair(mirror, REPAIR_OFF_QUIETLY).map(|()| made)
+        repair::set(made.0.as_fd(), repair::OFF_QUIETLY)?;
+        repair::set(mirror, repair::OFF_QUIETLY).map(|()| made)
     }
 
     /// Has a socket of TCP begin to connect, and get no answer before [`Network::answer`].
     pub fn begin_to_connect(&self, mirror: BorrowedFd<'_>, mut wanted: Ends) -> Result<Pending, Errno> {
         match address::read(&socket::name(mirror)?).ok_or(Errno::EINVAL)? {
             own if own.port() == 0 => {
-                in_repair(mirror, || socket::bind(mirror, &name(wanted.family, wanted.local)?))?
+                repair::during(mirror, || socket::bind(mirror, &name(wanted.family, wanted.local)?))?
             }
             own if own.ip().is_unspecified() => self.choose_source(wanted.local.ip(), wanted.peer.ip())?,
             own => wanted.local = own,
         }
         let (first, ends) = with_free_port(wanted, |ends| {
-            let first = self.far_end(ends, None)?;
+            let first = self.far_end(ends, Start::QUIET)?;
             socket::attach_filter(first.as_fd(), &socket::DROP_ALL)?;
             match crate::forwarded::connect(mirror, &name(ends.family, ends.peer)?) {
                 Err(Errno::EINPROGRESS) => Ok(first),
                 other => Err(other.err().unwrap_or(Errno::EISCONN)),
             }
         })?;
-        let next = in_repair(mirror, || {
-            set_number(mirror, IPPROTO_TCP, libc::TCP_REPAIR_QUEUE, SEND_QUEUE);
-            socket::number(mirror, IPPROTO_TCP, libc::TCP_QUEUE_SEQ)
-        })? as u32;
+        let next = repair::during(mirror, || repair::next_of(mirror, repair::SEND_QUEUE))?;
+        hasten(mirror, ends);
         // The SYN comes again only after a second.
         drop(first);
-        let far_end = self.far_end(ends, Some(next))?;
-        repair(far_end.as_fd(), REPAIR_OFF_QUIETLY).map(|()| Pending { far_end, ends, next })
+        // The guest has chosen its scale of windows by itself and does not tell it, so windows are not scaled.
+        let far_end = self.far_end(ends, Start { sends: 0, takes: next, scale: 0, window: 0 })?;
+        repair::set(far_end.as_fd(), repair::OFF_QUIETLY).map(|()| Pending { far_end, ends, next })
     }
 
     /// Has the kernel choose home's address as the source when a socket without one is connected to `peer`.
@@ -155,13 +159,13 @@ impl Network {
         socket::accept(listener.as_fd())
     }
 
-    /// Makes the shepherd's end of a connection, which is still in repair. `next`: see [`establish`].
-    fn far_end(&self, ends: Ends, next: Option<u32>) -> Result<OwnedFd, Errno> {
+    /// Makes the shepherd's end of a connection, which is still in repair.
+    pub fn far_end(&self, ends: Ends, start: Start) -> Result<OwnedFd, Errno> {
         let family = address::family(ends.peer);
         let made = self.socket(family, libc::SOCK_STREAM)?;
-        repair(made.as_fd(), REPAIR_ON)?;
+        repair::set(made.as_fd(), repair::ON)?;
         socket::bind(made.as_fd(), &name(family, ends.peer)?)?;
-        establish(made.as_fd(), &name(family, ends.local)?, next).map(|()| made)
+        establish(made.as_fd(), &name(family, ends.local)?, ends, start).map(|()| made)
     }
 }
 
@@ -175,18 +179,17 @@ pub fn name(family: i32, at: SocketAddr) -> Result<Vec<u8>, Errno> {
     address::write(family, at).ok_or(Errno::EAFNOSUPPORT)
 }
 
-fn repair(socket: BorrowedFd<'_>, mode: i32) -> Result<(), Errno> {
-    options::set(socket, &options::number(IPPROTO_TCP, libc::TCP_REPAIR, mode))
+/// The largest segment of a mirror, and whether it has selective acknowledgements. A direct path could not renumber these.
+pub fn segments(ends: Ends) -> (u16, bool) {
+    if ends.may_go_directly() { (direct::SEGMENT, false) } else { (SEGMENT, true) }
 }
 
-/// Does work on a guest's socket in repair mode, in which it can take any address. The end of that mode clears `SO_REUSEADDR`.
-fn in_repair<T>(socket: BorrowedFd<'_>, work: impl FnOnce() -> Result<T, Errno>) -> Result<T, Errno> {
-    let shares = socket::number(socket, SOL_SOCKET, libc::SO_REUSEADDR)?;
-    repair(socket, REPAIR_ON)?;
-    let done = work();
-    repair(socket, REPAIR_OFF_QUIETLY)?;
-    set_number(socket, SOL_SOCKET, libc::SO_REUSEADDR, shares);
-    done
+/// Shortens the pause that a direct path makes at its beginning and its end. The option is there since Linux 6.15.
+fn hasten(socket: BorrowedFd<'_>, ends: Ends) {
+    const TCP_RTO_MIN_US: i32 = 45;
+    if ends.may_go_directly() {
+        set_number(socket, IPPROTO_TCP, TCP_RTO_MIN_US, RETRANSMIT_AFTER);
+    }
 }
 
 /// Tries the wanted addresses, and then other ports of the peer. The guests may have both ends of a connection that leads through home.
@@ -205,9 +208,24 @@ fn with_free_port<T>(
     Err(Errno::EADDRNOTAVAIL)
 }
 
-/// Connects a socket that is in repair. Sequence numbers begin at 0, but for the peer's if `next` is given. Such a peer has chosen its
-/// scale of windows by itself and does not tell it, so windows are not scaled.
-fn establish(socket: BorrowedFd<'_>, peer: &[u8], next: Option<u32>) -> Result<(), Errno> {
+/// Where the two directions of a socket begin.
+#[derive(Clone, Copy)]
+pub struct Start {
+    /// The sequence numbers of the next byte that it sends, and of the next one that it takes.
+    pub sends: u32,
+    pub takes: u32,
+    /// The scale of windows.
+    pub scale: u32,
+    /// The bytes that it may send before it has heard from its peer.
+    pub window: u32,
+}
+
+impl Start {
+    const QUIET: Start = Start { sends: 0, takes: 0, scale: SCALE, window: WINDOW };
+}
+
+/// Connects a socket that is in repair. `ends`: those of the mirror.
+fn establish(socket: BorrowedFd<'_>, peer: &[u8], ends: Ends, start: Start) -> Result<(), Errno> {
     let set = |name, words: &[u32]| {
         socket::set_option(
             socket,
@@ -216,14 +234,19 @@ fn establish(socket: BorrowedFd<'_>, peer: &[u8], next: Option<u32>) -> Result<(
             &Vec::from_iter(words.iter().flat_map(|word| word.to_ne_bytes())),
         )
     };
-    if let Some(next) = next {
-        set(libc::TCP_REPAIR_QUEUE, &[RECEIVE_QUEUE as u32])?;
-        set(libc::TCP_QUEUE_SEQ, &[next])?;
+    let Start { sends, takes, scale, window } = start;
+    for (queue, next) in [(repair::SEND_QUEUE, sends), (repair::RECEIVE_QUEUE, takes)] {
+        if next != 0 {
+            set(libc::TCP_REPAIR_QUEUE, &[queue as u32])?;
+            set(libc::TCP_QUEUE_SEQ, &[next])?;
+        }
     }
+    hasten(socket, ends);
     socket::connect(socket, peer)?;
-    let (shift, window, next) = next.map_or((7, WINDOW, 0), |next| (0, 0, next));
-    // Largest segment, window scale, selective acknowledgements, and timestamps, with which addresses in TIME_WAIT can be used again.
-    set(libc::TCP_REPAIR_OPTIONS, &[2, SEGMENT.into(), 3, shift | shift << 16, 4, 0, 8, 0])?;
+    // Largest segment, window scale, timestamps (with which addresses in TIME_WAIT can be used again), and selective acknowledgements.
+    let (segment, is_selective) = segments(ends);
+    let options = [2, segment.into(), 3, scale | scale << 16, 8, 0, 4, 0];
+    set(libc::TCP_REPAIR_OPTIONS, &options[..if is_selective { 8 } else { 6 }])?;
     // `struct tcp_repair_window`: snd_wl1, snd_wnd, max_window, rcv_wnd, rcv_wup.
-    set(libc::TCP_REPAIR_WINDOW, &[next, window, window, WINDOW, next])
+    set(libc::TCP_REPAIR_WINDOW, &[takes, window, window, WINDOW, takes])
 }

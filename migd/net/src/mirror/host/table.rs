@@ -2,9 +2,11 @@
 
 use super::bells::Bells;
 use super::datagrams::{self, Catchers};
-use super::mirror::Mirror;
+use super::mirror::{Mirror, Surroundings};
 use super::network::Network;
-use super::{Accepted, Found, liken};
+use super::paths::Paths;
+use super::{Accepted, Found, Home, liken};
+use crate::mirror::direct::{self, Origins, Underlay};
 use crate::mirror::packets::{Description, Ends, Id, PART, Stage, ToHome, ToHost};
 use crate::mirror::pump::{Carrier, Due, EDGES, Poller, Side, TURN};
 use checkpoint::image::sockets::SocketOption;
@@ -23,7 +25,8 @@ const DATAGRAMS_IN_A_TURN: usize = 64;
 
 /// Where the guests run.
 pub struct Place {
-    pub home: Arc<dyn Carrier>,
+    pub home: Arc<dyn Home>,
+    pub underlay: Underlay,
     /// A process in the sandbox.
     pub pid: i32,
     /// The job has an address of its own, so only its Unix sockets concern home.
@@ -44,6 +47,7 @@ pub struct Table {
     looks: BTreeSet<(Instant, Id)>,
     /// The mirrors of the move that is under way.
     pub described: HashMap<Id, Description>,
+    paths: Paths,
     pub bells: Bells,
     pub catchers: Catchers,
     /// The threads that wait for home's accept(2), by their tickets.
@@ -66,6 +70,7 @@ impl Table {
             ready: VecDeque::new(),
             looks: BTreeSet::new(),
             described: HashMap::new(),
+            paths: Paths::default(),
             bells: Bells::default(),
             catchers: Catchers::default(),
             accepting: HashMap::new(),
@@ -78,8 +83,15 @@ impl Table {
 
     pub fn clear(&mut self) {
         let (place, network) = (self.place.take(), self.network.take());
-        *self =
-            Table { place, network, last_ticket: self.last_ticket, ..Table::new(Arc::clone(&self.poller)) };
+        place.as_ref().inspect(|place| _ = place.home.suspend_write_behind(false));
+        let paths = std::mem::take(&mut self.paths).cleared();
+        *self = Table {
+            place,
+            network,
+            paths,
+            last_ticket: self.last_ticket,
+            ..Table::new(Arc::clone(&self.poller))
+        };
     }
 
     /// The sandbox's network. Only a job with sockets pays for making it ready.
@@ -212,6 +224,11 @@ impl Table {
                 // If the caller was killed, the pump finds the socket closed.
                 return drop(self.accepting.remove(&ticket).map(|waiter| waiter.send(accepted)));
             }
+            ToHost::Paired(id, origins) => return self.pair(id, origins),
+            ToHost::Note(id, note) => {
+                return self.on_path(id, |mirror, around| mirror.hear(Some(note), around));
+            }
+            ToHost::Unpaired(id) => return self.on_path(id, |mirror, around| mirror.hear(None, around)),
             ToHost::Connected(id, _)
             | ToHost::Data(id, _)
             | ToHost::End(id)
@@ -233,6 +250,77 @@ impl Table {
         }
         self.list(id);
         self.plan_look(id);
+    }
+
+    fn pair(&mut self, id: Id, origins: Origins) {
+        let may_pair = !self.paths.are_suspended && !self.paths.are_forbidden;
+        if let (true, Ok(network), Some(place)) = (may_pair, self.network(), &self.place) {
+            self.paths.prepare(network, &self.poller, place.underlay);
+            let mut is_offered = false;
+            self.on_path(id, |mirror, around| is_offered = mirror.pair(origins, around).is_some());
+            if is_offered {
+                return;
+            }
+        }
+        self.outbox.push(ToHome::Unpair { id, has_failed: !self.paths.are_suspended });
+    }
+
+    /// Does something with the direct path of a mirror, and all that follows from it.
+    fn on_path(&mut self, id: Id, act: impl FnOnce(&mut Mirror, &mut Surroundings<'_>)) {
+        let (Some(mirror), Some(network), Some(place), Some(tunnel)) =
+            (self.mirrors.get_mut(&id), &self.network, &self.place, self.paths.tunnel())
+        else {
+            return;
+        };
+        let was_bypassing = mirror.is_bypassing();
+        let mut around = Surroundings { id, network, tunnel, home: &*place.home, outbox: &mut self.outbox };
+        act(mirror, &mut around);
+        let due = mirror.advance(&mut around);
+        if was_bypassing && due.is_none() {
+            if mirror.far_end().is_some_and(|far_end| self.poller.watch(far_end, id, EDGES).is_err()) {
+                self.outbox.push(ToHome::Close { id, resets: true });
+                return self.close(id);
+            }
+            self.plan_look(id);
+        }
+        self.plan_path(id, due);
+    }
+
+    fn plan_path(&mut self, id: Id, due: Option<Instant>) {
+        self.paths.plan(id, due);
+        if self.paths.is_empty() {
+            self.place.as_ref().inspect(|place| _ = place.home.suspend_write_behind(false));
+        }
+    }
+
+    fn part_all(&mut self) {
+        self.paths.ids().into_iter().for_each(|id| self.on_path(id, Mirror::part));
+    }
+
+    /// Ends the direct paths for good.
+    pub fn forbid_paths(&mut self) {
+        if !std::mem::replace(&mut self.paths.are_forbidden, true) {
+            self.part_all();
+            self.outbox.push(ToHome::UsesLocks);
+        }
+    }
+
+    /// Ends the direct paths of frozen guests. `true`: that is done, and home has all that they have read. See [`Table::freeze`] for `copy`.
+    pub fn suspend_paths(&mut self, mut copy: impl FnMut(u64) -> Option<Result<OwnedFd, Errno>>) -> bool {
+        self.paths.are_suspended = true;
+        self.part_all();
+        self.paths.is_empty()
+            && self.mirrors.values().all(|mirror| mirror.is_behind_home(|| copy(mirror.inode)?.ok()))
+    }
+
+    /// Ends the direct paths of the mirrors that no guest has. Returns the last time at which one has begun to part that is not done.
+    pub fn part_closed(&mut self) -> Option<Instant> {
+        let (network, mut ids) = (self.network.clone()?, self.paths.ids());
+        ids.retain(|&id| {
+            self.mirrors.get_mut(&id).is_some_and(|mirror| !mirror.look_at(id, &network, &mut self.outbox))
+        });
+        ids.iter().for_each(|&id| self.on_path(id, Mirror::part));
+        ids.iter().filter_map(|id| self.mirrors.get(id)?.parts_since()).max()
     }
 
     /// Puts a mirror on the list of work if it may have bytes for home.
@@ -317,6 +405,9 @@ impl Table {
     fn close(&mut self, id: Id) {
         if let Some(mirror) = self.mirrors.remove(&id) {
             self.by_inode.remove(&mirror.inode);
+            if mirror.is_paired() {
+                self.plan_path(id, None);
+            }
             mirror.close(id, &mut self.outbox);
         }
     }
@@ -339,7 +430,9 @@ impl Table {
             self.mirrors.get_mut(&id).is_some_and(|mirror| !mirror.look_at(id, &network, &mut self.outbox))
         });
         for id in self.closed_among(ids) {
-            let Some(mirror) = self.mirrors.get_mut(&id) else { continue };
+            let Some(mirror) = self.mirrors.get_mut(&id).filter(|mirror| !mirror.is_bypassing()) else {
+                continue;
+            };
             if mirror.flush(id, None, &mut self.room, &mut self.outbox).is_err() {
                 // The peer must not take a part of the stream for all of it.
                 self.outbox.push(ToHome::Close { id, resets: true });
@@ -352,8 +445,7 @@ impl Table {
         if !self.is_frozen {
             self.read(usize::MAX);
             self.catchers.read_all(&mut self.outbox);
-            let unsettled =
-                self.mirrors.iter().filter(|(_, mirror)| mirror.is_held_up() || mirror.may_be_closed());
+            let unsettled = self.mirrors.iter().filter(|(_, mirror)| mirror.may_hold_last_bytes());
             self.close_closed(unsettled.map(|(&id, _)| id).collect());
         }
     }
@@ -379,6 +471,7 @@ impl Table {
     }
 
     pub fn thaw(&mut self) {
+        self.paths.are_suspended = false;
         if std::mem::take(&mut self.is_frozen) {
             Vec::from_iter(self.mirrors.keys().copied()).into_iter().for_each(|id| self.plan_look(id));
         }
@@ -394,6 +487,10 @@ impl Side for Table {
         }
         if key >= datagrams::FIRST_KEY {
             self.catchers.read(key, DATAGRAMS_IN_A_TURN, &mut self.outbox);
+        } else if key >= direct::FIRST_KEY {
+            for (id, must_part) in self.paths.tunnel().map(|tunnel| tunnel.receive(key)).unwrap_or_default() {
+                if must_part { self.on_path(id, Mirror::part) } else { self.on_path(id, |_, _| {}) }
+            }
         } else if let Some(mirror) = self.mirrors.get_mut(&key) {
             mirror.note(events);
             mirror.write(key, &mut self.outbox);
@@ -412,17 +509,19 @@ impl Side for Table {
             due.extend(self.mirrors.get_mut(&id).and_then(|mirror| mirror.look.take()).map(|_| id));
         }
         self.look_at(due);
+        self.paths.due(now).into_iter().for_each(|id| self.on_path(id, |_, _| {}));
         self.outbox.extend(self.bells.take_unheard().map(ToHome::Unheard));
     }
 
     fn next_turn(&self) -> Option<Due> {
-        let next = self.looks.first().map(|(at, _)| *at).into_iter().chain(self.bells.next_turn()).min();
+        let look = self.looks.first().map(|(at, _)| *at);
+        let next = [look, self.bells.next_turn(), self.paths.next_turn()].into_iter().flatten().min();
         if self.ready.is_empty() { next.map(Due::At) } else { Some(Due::Now) }.filter(|_| !self.is_frozen)
     }
 
     fn outbox(&mut self) -> Option<(Vec<ToHome>, Arc<dyn Carrier>)> {
         let packets = Some(std::mem::take(&mut self.outbox)).filter(|packets| !packets.is_empty())?;
-        Some((packets, Arc::clone(&self.place.as_ref()?.home)))
+        Some((packets, self.place.as_ref()?.home.clone() as Arc<dyn Carrier>))
     }
 
     fn has_packets(&self) -> bool {

@@ -11,14 +11,15 @@ use net::mirror::host::{Accepted, Mirrors};
 use nix::errno::Errno;
 use nix::fcntl::{FcntlArg, OFlag, fcntl};
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
-use std::os::fd::{AsFd, BorrowedFd};
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::time::Duration;
 
 /// The longest wait for a client. The caller's signals are looked for between two of them.
 const LONGEST_WAIT: Duration = Duration::from_millis(20);
 
-/// Carries out the call. `copy`: a descriptor of its socket.
-pub fn accept(calls: &Supervision, call: &Call, copy: BorrowedFd<'_>, mirrors: &Mirrors) -> Outcome {
+/// Carries out the call. `socket`: a copy of its first argument.
+pub fn accept(calls: &Supervision, call: &Call, socket: OwnedFd, mirrors: &Mirrors) -> Outcome {
+    let copy = socket.as_fd();
     let flags = if call.nr == libc::SYS_accept4 { call.args[3] as i32 } else { 0 };
     let Some(listener) =
         Listener::of(copy).filter(|_| flags & !(libc::SOCK_CLOEXEC | libc::SOCK_NONBLOCK) == 0)
@@ -32,18 +33,22 @@ pub fn accept(calls: &Supervision, call: &Call, copy: BorrowedFd<'_>, mirrors: &
         let accepted =
             if has_free_descriptor(call.tid) { mirrors.accept(copy, &listener) } else { Err(Errno::EMFILE) };
         let blocks = || fcntl(copy, FcntlArg::F_GETFL).is_ok_and(|own| own & libc::O_NONBLOCK == 0);
-        match accepted.and_then(|accepted| give(calls, call, accepted, flags)) {
-            Ok(()) => pinned.has_ended(),
-            Err(Errno::EAGAIN) if blocks() => {
-                drop(pinned);
-                match await_client(calls, copy, &mut sleep) {
-                    Ok(()) => continue,
-                    Err(outcome) => return outcome,
+        match accepted {
+            Ok(accepted) => {
+                // The caller may close the listener next, and take its address again.
+                drop(socket);
+                if let Err(errno) = give(calls, call, accepted, flags) {
+                    return pinned.end(Answer::Error(errno));
                 }
+                pinned.has_ended();
+                return Outcome::Answered;
             }
-            Err(errno) => pinned.answer(Answer::Error(errno)),
+            Err(Errno::EAGAIN) if blocks() => drop(pinned),
+            Err(errno) => return pinned.end(Answer::Error(errno)),
         }
-        return Outcome::Answered;
+        if let Err(outcome) = await_client(calls, copy, &mut sleep) {
+            return outcome;
+        }
     }
 }
 

@@ -49,8 +49,7 @@ pub fn connect_through_home(
                 if wanted.family != libc::AF_UNIX {
                     break;
                 }
-                pinned.answer(Answer::Value(0));
-                return Some(Outcome::Answered);
+                return Some(pinned.end(Answer::Value(0)));
             }
             Errno::EINTR => {}
             // `ESRCH`: home does not know the guest in whose name it was asked.

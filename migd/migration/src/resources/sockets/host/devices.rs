@@ -49,8 +49,7 @@ pub fn on_net_device(calls: &Supervision, call: &Call, guest: BorrowedFd<'_>) ->
         errno => Err(errno),
     };
     let Some(pinned) = calls.pin(call) else { return Outcome::Nothing };
-    pinned.answer(told.and_then(|told| give(call, &told)).map_or_else(Answer::Error, |()| Answer::Value(0)));
-    Outcome::Answered
+    pinned.end(told.and_then(|told| give(call, &told)).map_or_else(Answer::Error, |()| Answer::Value(0)))
 }
 
 /// `None`: home cannot make the request for a guest.

@@ -119,8 +119,7 @@ pub fn connect(call: &Call, copy: BorrowedFd<'_>, context: &Context<'_>) -> Opti
             AT_HOME_ONLY | Errno::ESRCH | Errno::EADDRINUSE => return None,
             refusal => Answer::Error(refusal),
         };
-        pinned.answer(answer);
-        return Some(Outcome::Answered);
+        return Some(pinned.end(answer));
     }
 }
 

@@ -31,7 +31,7 @@ use nix::errno::Errno;
 use nix::sched::{CloneFlags, setns};
 use std::fs::File;
 use std::io;
-use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+use std::os::fd::{BorrowedFd, OwnedFd};
 use std::sync::Arc;
 use std::time::Instant;
 use wire::parcel::Parcel;
@@ -147,9 +147,7 @@ impl Handler for OnHost {
             What::HomeSocket => forwarded::on_home_socket(calls, call, name, guest),
             What::AskSocket => mirrored::of_call(call, &self.mirrors)
                 .map_or(Outcome::NATIVE, |found| forwarded::on_handle(calls, call, name, found.id)),
-            What::Accept => {
-                with_socket(call, guest, |copy| accept::accept(calls, call, copy.as_fd(), &self.mirrors))
-            }
+            What::Accept => with_socket(call, guest, |copy| accept::accept(calls, call, copy, &self.mirrors)),
             What::Ioctl => devices::on_net_device(calls, call, guest),
             _ if call.nr == libc::SYS_bind => calls.once(call, || self.on_network(calls, call, name, guest)),
             _ => self.on_network(calls, call, name, guest),

@@ -72,7 +72,6 @@ fn ask(
             }
             errno => Err(errno),
         };
-        pinned.answer(result.map_or_else(Answer::Error, Answer::Value));
-        return Some(Outcome::Answered);
+        return Some(pinned.end(result.map_or_else(Answer::Error, Answer::Value)));
     }
 }

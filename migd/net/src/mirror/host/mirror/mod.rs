@@ -2,6 +2,11 @@
 //!
 //! The shepherd has no descriptor of the mirror itself, which would keep it open. It asks sock_diag(7) how much the guest has read.
 
+mod direct;
+mod positions;
+
+pub use direct::Surroundings;
+
 use super::forged::Verdict;
 use super::network::{Network, Pending};
 use crate::mirror::options::{self, set_number};
@@ -9,12 +14,14 @@ use crate::mirror::packets::{Ends, Id, PART, Part, ToHome};
 use crate::mirror::unwritten::Unwritten;
 use checkpoint::image::sockets::SocketOption;
 use checkpoint::inspect::sockets::internet::{state, tcp_state};
+use direct::Path;
 use libc::{IPPROTO_TCP, SOL_SOCKET};
 use linux::fd::events_now;
 use linux::{socket, socket_address as address};
 use nix::errno::Errno;
 use nix::sys::epoll::EpollFlags;
 use nix::sys::socket::{ControlMessageOwned, MsgFlags, UnixCredentials, recvmsg, send};
+use positions::Positions;
 use std::io::IoSliceMut;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
 use std::time::{Duration, Instant};
@@ -71,7 +78,7 @@ pub struct Mirror {
     pub ends: Option<Ends>,
     /// The names of the socket are not those of the real one.
     pub has_other_names: bool,
-    /// `None`: the socket is not connected.
+    /// `None`: the socket is not connected, or talks directly with its peer.
     far_end: Option<OwnedFd>,
     attempt: Attempt,
     /// All events that the far end has had.
@@ -83,6 +90,9 @@ pub struct Mirror {
     /// The bytes that the far end has taken, and those of which home knows that the guest has read them.
     written: u64,
     read: u64,
+    positions: Positions,
+    /// The direct path, from the pairing of the connection until the host is done with that.
+    path: Option<Box<Path>>,
     /// The peer sends no more, and takes no more.
     end: PeersEnd,
     reset: PeersEnd,
@@ -93,16 +103,18 @@ pub struct Mirror {
     pub is_listed: bool,
 }
 
+fn tune(far_end: BorrowedFd<'_>, is_tcp: bool) {
+    set_number(far_end, SOL_SOCKET, libc::SO_OOBINLINE, 1);
+    if is_tcp {
+        set_number(far_end, IPPROTO_TCP, libc::TCP_NODELAY, 1);
+        set_number(far_end, SOL_SOCKET, libc::SO_REUSEADDR, 1);
+    }
+}
+
 impl Mirror {
     /// `far_end`: `None` for a socket that was never connected.
     pub fn new(inode: u64, ends: Option<Ends>, far_end: Option<OwnedFd>) -> Mirror {
-        if let Some(far_end) = &far_end {
-            set_number(far_end.as_fd(), SOL_SOCKET, libc::SO_OOBINLINE, 1);
-            if ends.is_some() {
-                set_number(far_end.as_fd(), IPPROTO_TCP, libc::TCP_NODELAY, 1);
-                set_number(far_end.as_fd(), SOL_SOCKET, libc::SO_REUSEADDR, 1);
-            }
-        }
+        far_end.as_ref().inspect(|far_end| tune(far_end.as_fd(), ends.is_some()));
         Mirror {
             inode,
             ends,
@@ -115,6 +127,8 @@ impl Mirror {
             unwritten: Unwritten::default(),
             written: 0,
             read: 0,
+            positions: Positions::default(),
+            path: None,
             end: PeersEnd::None,
             reset: PeersEnd::None,
             look: None,
@@ -125,7 +139,7 @@ impl Mirror {
 
     pub fn connecting(inode: u64, Pending { far_end, ends, next }: Pending) -> Mirror {
         let mut mirror = Mirror::new(inode, Some(ends), Some(far_end));
-        mirror.attempt = Attempt::Pending(next);
+        (mirror.attempt, mirror.positions) = (Attempt::Pending(next), Positions::after_syn(next));
         mirror
     }
 
@@ -175,7 +189,9 @@ impl Mirror {
         let Some(far_end) = self.far_end.as_ref().map(AsFd::as_fd) else { return };
         let flags = MsgFlags::MSG_DONTWAIT | MsgFlags::MSG_NOSIGNAL;
         let written = self.unwritten.write(|_, rest| {
-            send(far_end.as_raw_fd(), rest, flags).inspect(|&count| self.written += count as u64)
+            let taken =
+                self.positions.skip(rest.len()).map_or_else(|| send(far_end.as_raw_fd(), rest, flags), Ok);
+            taken.inspect(|&count| self.written += count as u64)
         });
         match (written, self.ends) {
             (Ok(_), _) => {}
@@ -206,9 +222,9 @@ impl Mirror {
         is_readable && !has_ended && (sent < confirmed + MOST_AHEAD || self.reset == PeersEnd::Due)
     }
 
-    /// Whether the far end may have bytes that wait for room at home.
-    pub fn is_held_up(&self) -> bool {
-        self.outbound.is_readable && !self.outbound.has_ended && !self.may_read()
+    /// Whether the guest may have closed the mirror without home knowing all. Bytes may wait for room there, or to be sent again.
+    pub fn may_hold_last_bytes(&self) -> bool {
+        self.outbound.is_readable && !self.may_read() || self.may_be_closed() || self.positions.were_paired
     }
 
     /// Passes on the next bytes that the guest has written, or their end. Returns their number.
@@ -290,12 +306,26 @@ impl Mirror {
 
     /// The first and the longest pause before the next look. `None`: no look is needed.
     pub fn pauses(&self) -> Option<[Duration; 2]> {
-        let unread = self.written - self.read;
+        let unread = self.given() - self.read;
         if unread >= PRESSING && self.reset != PeersEnd::Passed || self.reset == PeersEnd::Due {
             return Some(SOON);
         }
         // A close is seen in two steps, of which the far end notices only the first.
         self.may_be_closed().then_some([SOON[0], LATER[1]]).or((unread > 0).then_some(LATER))
+    }
+
+    /// The bytes from home that the mirror has got, or that are on their way to it.
+    fn given(&self) -> u64 {
+        self.written + self.positions.ahead
+    }
+
+    /// The same, for a mirror whose kernel has counted so many. The peer's end is one of these, but is never counted as unread.
+    fn arrived(&self, counted: u64) -> u64 {
+        self.positions.relayed(counted).min(if self.end == PeersEnd::Passed {
+            self.given()
+        } else {
+            u64::MAX
+        })
     }
 
     /// Whether enough bytes are unconfirmed that a look should not wait for its time.
@@ -319,9 +349,13 @@ impl Mirror {
                     network.finder.tcp(local, peer).filter(|(found, _)| u64::from(found.ino) == self.inode)
                 };
                 // The kernel takes the two counts at different moments, so the one of the received bytes must be from an earlier answer.
-                let received =
-                    if is_drained() { Some(self.written) } else { find().map(|(_, received)| received) };
+                let received = if is_drained() {
+                    Some(self.given())
+                } else {
+                    find().map(|(_, counts)| self.arrived(counts.received))
+                };
                 let unread = find().map(|(found, _)| u64::from(found.incoming));
+                received.inspect(|&received| self.catch_up_with(received));
                 (
                     unread.is_some(),
                     received.zip(unread).map(|(received, unread)| received.saturating_sub(unread)),
@@ -378,17 +412,30 @@ impl Mirror {
         }
     }
 
-    /// Tells home exactly what a frozen guest has read of this socket, and what else it has done with it.
-    pub fn report(&mut self, id: Id, mirror: BorrowedFd<'_>, outbox: &mut Vec<ToHome>) -> Result<(), Errno> {
-        while self.read < self.written {
-            let received = || if self.ends.is_some() { socket::received(mirror) } else { Some(self.written) };
+    /// The bytes that a frozen guest has read of this socket.
+    fn read_of(&self, mirror: BorrowedFd<'_>) -> Result<u64, Errno> {
+        let received = || if self.ends.is_some() { socket::received(mirror) } else { Some(self.written) };
+        loop {
             let (before, unread) = (received(), socket::queued(mirror, false)?);
             if received() == before {
-                // The peer's end counts as a received byte, but not as an unread one.
-                let read = before.ok_or(Errno::EPROTO)?.min(self.written).saturating_sub(unread as u64);
-                self.tell_read(id, read, outbox);
-                break;
+                return Ok(self.arrived(before.ok_or(Errno::EPROTO)?).saturating_sub(unread as u64));
             }
+        }
+    }
+
+    /// Whether the real socket has, or has had, all that a frozen guest has read.
+    pub fn is_behind_home(&self, mirror: impl FnOnce() -> Option<OwnedFd>) -> bool {
+        let has_all =
+            !self.positions.were_paired || self.end != PeersEnd::None || self.reset != PeersEnd::None;
+        has_all
+            || mirror()
+                .is_none_or(|mirror| self.read_of(mirror.as_fd()).is_ok_and(|read| read <= self.written))
+    }
+
+    /// Tells home exactly what a frozen guest has read of this socket, and what else it has done with it.
+    pub fn report(&mut self, id: Id, mirror: BorrowedFd<'_>, outbox: &mut Vec<ToHome>) -> Result<(), Errno> {
+        if self.read < self.written {
+            self.tell_read(id, self.read_of(mirror)?, outbox);
         }
         let events = events_now(mirror, libc::POLLRDHUP as u16)?;
         let has = |event: i16| events & event as u16 != 0;
@@ -407,7 +454,8 @@ impl Mirror {
         let has_error = self
             .far_end()
             .is_some_and(|far_end| events_now(far_end, 0).is_ok_and(|all| all & libc::POLLERR as u16 != 0));
-        let resets = self.reset == PeersEnd::None && (self.outbound.is_reset || has_error);
+        let resets =
+            self.reset == PeersEnd::None && (self.outbound.is_reset || has_error || self.is_bypassing());
         if !resets {
             // A real socket with unread bytes would reset its connection.
             self.tell_read(id, self.written, outbox);
