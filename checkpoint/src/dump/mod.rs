@@ -13,7 +13,7 @@ mod process_settings;
 mod reports;
 pub(crate) mod seccomp;
 pub mod sockets;
-mod terminals;
+pub mod terminals;
 pub(crate) mod timers;
 pub mod tree;
 mod waits;

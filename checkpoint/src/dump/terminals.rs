@@ -82,6 +82,17 @@ fn slave_of(index: u32, pids: &[i32], images: &[ProcessImage]) -> Result<Option<
     Ok(None)
 }
 
+/// Reads a pseudo-terminal that this program has for frozen processes. `slave`: a descriptor that reads and writes it, if they have one.
+pub fn read_pair(master: BorrowedFd<'_>, slave: Option<OwnedFd>) -> std::io::Result<TerminalImage> {
+    let index = pty::index(master)?;
+    read_one(index, master, slave).map_err(|why| match why {
+        Unreadable::Kernel(errno) => errno.into(),
+        Unreadable::What(why) => {
+            std::io::Error::other(format!("it has the terminal /dev/pts/{index}, {why}"))
+        }
+    })
+}
+
 fn read_one(index: u32, master: BorrowedFd<'_>, slave: Option<OwnedFd>) -> Result<TerminalImage, Unreadable> {
     let hung_up = events_now(master, 0)? & libc::POLLHUP as u16 != 0;
     let termios = pty::termios(master)?;
@@ -146,6 +157,8 @@ fn take(
 
 fn drain(side: BorrowedFd<'_>, out: &mut Vec<u8>) -> Result<(), Errno> {
     loop {
+        // A poll has the kernel pass on what waits behind the line discipline's buffer (`tty_buffer_flush_work`).
+        events_now(side, libc::POLLIN as u16)?;
         let waits = socket::queued(side, false)?;
         if waits == 0 || out.len() > MAX_WAITING {
             return Ok(());
@@ -181,6 +194,33 @@ mod tests {
         nix::fcntl::fcntl(file, nix::fcntl::FcntlArg::F_SETFL(flags)).expect("set");
         let got = nix::unistd::read(file, &mut buffer).unwrap_or(0);
         String::from_utf8_lossy(&buffer[..got]).into_owned()
+    }
+
+    #[test]
+    fn a_full_terminal_loses_nothing() {
+        for size in [1, 9, 100, 257, 1792, 5000] {
+            let (pair, _) = echoing(false);
+            let mut modes = nix::sys::termios::tcgetattr(&pair.slave).expect("modes");
+            nix::sys::termios::cfmakeraw(&mut modes);
+            nix::sys::termios::tcsetattr(&pair.slave, nix::sys::termios::SetArg::TCSANOW, &modes)
+                .expect("set");
+            nix::fcntl::fcntl(&pair.slave, nix::fcntl::FcntlArg::F_SETFL(nix::fcntl::OFlag::O_NONBLOCK))
+                .expect("set");
+            let mut written = Vec::new();
+            // The poll makes room, as the kernel does in the background.
+            while events_now(pair.master.as_fd(), libc::POLLIN as u16).is_ok() {
+                let next = Vec::from_iter((written.len()..).take(size).map(|at| (at % 251) as u8));
+                let Ok(count) = nix::unistd::write(&pair.slave, &next) else { break };
+                written.extend(&next[..count]);
+            }
+            for _ in 0..2 {
+                assert!(
+                    read_pair(pair.master.as_fd(), pair.slave.try_clone().ok()).expect("read").output
+                        == written,
+                    "{size}"
+                );
+            }
+        }
     }
 
     #[test]

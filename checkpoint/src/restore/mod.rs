@@ -24,6 +24,7 @@ pub use descriptors::files::make_local;
 use descriptors::inside::path_to_own;
 pub use descriptors::inside::{give_up_replaced, open_by_path, open_inside};
 pub(crate) use descriptors::signal_driven;
+pub use descriptors::terminals::remake as remake_terminal;
 pub use descriptors::watches::watch_closed;
 pub use descriptors::{numbers, pipes};
 pub use error::RestoreError;

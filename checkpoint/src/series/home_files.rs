@@ -3,6 +3,7 @@
 
 use crate::image::marks::FileMark;
 use crate::image::objects::{ObjectImage, ObjectKind};
+use crate::image::terminals::TerminalImage;
 use crate::image::{Backing, FileKind, FilesImage, OpenFile, PipeImage, ProcessImage};
 use crate::inspect::objects::is_temporary;
 use crate::inspect::pipes::identity;
@@ -26,6 +27,9 @@ pub struct HomeFiles {
     /// Open files that have no name, and so end with home.
     #[serde(skip)]
     pub nameless: Vec<Nameless>,
+    /// Pseudo-terminals whose masters the guests have.
+    #[serde(skip)]
+    pub terminals: Vec<TerminalImage>,
 }
 
 /// A file without a name.
@@ -97,6 +101,7 @@ impl HomeFiles {
         }
         if let Some(first) = images.first_mut() {
             first.supplement.marks.clone_from(&self.marks);
+            first.files.terminals.append(&mut self.terminals);
         }
         for Nameless { image: ObjectImage { key, kind, .. }, .. } in &mut self.nameless {
             let mut files = images.iter().flat_map(|image| &image.files.files);

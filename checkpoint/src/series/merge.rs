@@ -159,6 +159,7 @@ fn read_image(input: &mut Hashing, carried: Vec<Vec<(u64, u64)>>) -> Result<Last
             (Some(Head::HomeFiles(files)), None) => home_files = Some(files),
             (Some(Head::HomePipes(pipes)), Some(files)) => files.pipes = pipes,
             (Some(Head::Nameless(one)), Some(files)) => files.nameless.push(one),
+            (Some(Head::HomeTerminal(one)), Some(files)) => files.terminals.push(one),
             _ => break,
         }
     }

@@ -4,7 +4,7 @@
 //! b"MGCP", version (1)
 //! any number of rounds:  head, frames with pages of one process
 //! the image:             head, an image without the pages of the rounds
-//! of a guest:            head with its files at home, and perhaps one with the contents of its pipes there
+//! of a guest:            head with its files at home, and perhaps some with its pipes, nameless files and terminals there
 //! ```
 //!
 //! A head is its length (u32, little-endian) and a [`Head`] by the codec. Frames are those of [`crate::image::stream`].
@@ -13,6 +13,7 @@
 use super::HomeFiles;
 use crate::image::objects::ObjectImage;
 use crate::image::stream::{Compress, Options, StreamError, StreamWriter};
+use crate::image::terminals::TerminalImage;
 use crate::image::{PipeImage, ProcessImage, codec};
 use serde::{Deserialize, Serialize};
 use std::io::{self, Read, Write};
@@ -34,6 +35,8 @@ pub(super) enum Head {
     HomePipes(Vec<PipeImage>),
     /// A file of [`HomeFiles::nameless`].
     Nameless(super::Nameless),
+    /// One of [`HomeFiles::terminals`].
+    HomeTerminal(TerminalImage),
 }
 
 impl Head {
@@ -58,11 +61,13 @@ impl HomeFiles {
     /// Adds the files to a part that is finished.
     pub fn append_to(mut self, part: &mut dyn Write) -> Result<(), StreamError> {
         let (pipes, nameless) = (std::mem::take(&mut self.pipes), std::mem::take(&mut self.nameless));
+        let terminals = std::mem::take(&mut self.terminals);
         Head::HomeFiles(self).write(part)?;
         let pipes = (!pipes.is_empty()).then_some(Head::HomePipes(pipes));
         pipes
             .into_iter()
             .chain(nameless.into_iter().map(Head::Nameless))
+            .chain(terminals.into_iter().map(Head::HomeTerminal))
             .try_for_each(|head| head.write(part))
     }
 }

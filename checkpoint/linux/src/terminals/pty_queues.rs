@@ -10,6 +10,9 @@ use std::time::{Duration, Instant};
 /// Longest wait until written data has come to the other side, as the kernel does that in the background.
 const LIMIT: Duration = Duration::from_secs(2);
 
+/// The most bytes that can be read at once. Further ones wait behind the line discipline's buffer (`N_TTY_BUF_SIZE`).
+const READABLE: usize = 4095;
+
 /// Offsets in `struct termios2`: input, output and local modes, then the characters.
 const INPUT: usize = 0;
 const OUTPUT: usize = 4;
@@ -69,7 +72,7 @@ pub fn put(
     }
     pty::set_termios(master, &quiet(termios))?;
     let done = write_all(slave, output)
-        .and_then(|()| arrived(master, output.len()))
+        .and_then(|()| arrived(master, output.len().min(READABLE)))
         .and_then(|()| put_input(master, slave, termios, input));
     pty::set_termios(master, termios).and(done)
 }
@@ -118,8 +121,14 @@ fn write_all(file: BorrowedFd<'_>, bytes: &[u8]) -> Result<(), Errno> {
 }
 
 fn write_while(file: BorrowedFd<'_>, mut bytes: &[u8], deadline: Instant) -> Result<(), Errno> {
+    // The room in a terminal depends on the sizes of the writes (drivers/tty/tty_buffer.c). It is largest with small buffers, each of
+    // which takes two writes, and a large one beyond the limit.
+    const SMALL: usize = 256;
+    const LARGE: usize = 1792;
+    let last = bytes.len().saturating_sub(bytes.len().saturating_sub(2 * LARGE).next_multiple_of(2 * SMALL));
     while !bytes.is_empty() {
-        match nix::unistd::write(file, bytes) {
+        let count = bytes.len().min(if bytes.len() > last { SMALL } else { LARGE });
+        match nix::unistd::write(file, &bytes[..count]) {
             // The kernel makes room in the background.
             Ok(0) | Err(Errno::EAGAIN) if Instant::now() < deadline => {
                 std::thread::sleep(Duration::from_millis(1));

@@ -126,6 +126,19 @@ impl Terminals {
     }
 }
 
+/// Makes a pseudo-terminal that controls no session, under any number. Returns its master, and a slave for each of these flags.
+pub fn remake(image: &TerminalImage, slaves: &[i32]) -> Result<(OwnedFd, Vec<OwnedFd>), RestoreError> {
+    let at = |errno| failed(image.index, "making it again", errno);
+    let master =
+        open("/dev/ptmx", OFlag::O_RDWR | OFlag::O_CLOEXEC | OFlag::O_NOCTTY, Mode::empty()).map_err(at)?;
+    let index = pty::index(master.as_fd()).map_err(at)?;
+    let _slave = set_up(&TerminalImage { index, ..image.clone() }, master.as_fd(), !slaves.is_empty())?;
+    let open =
+        |flags: &i32| pty::peer(master.as_fd(), flags & libc::O_ACCMODE | libc::O_NOCTTY | libc::O_CLOEXEC);
+    let slaves = slaves.iter().map(open).collect::<Result<_, _>>().map_err(at)?;
+    Ok((master, slaves))
+}
+
 /// Opens the terminal devices of all processes by their names, and gives them their modes.
 fn open_devices(images: &[ProcessImage]) -> Result<Vec<OwnedFd>, RestoreError> {
     let devices = images.iter().flat_map(|image| {

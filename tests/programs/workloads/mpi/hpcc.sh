@@ -1,7 +1,7 @@
 #!/bin/sh
-# Runs HPC Challenge with two ranks until the file `end` is there. Each run must pass its own checks.
+# Runs HPC Challenge with two ranks until the file `end` is there. Each run must pass its own checks. $1: the order of its matrix.
 set -e
-sed -e '/ Ns$/s/^[0-9]*/400/' -e '/ Ps$/s/^[0-9]*/1/' -e '/ Qs$/s/^[0-9]*/2/' /usr/share/doc/hpcc/examples/_hpccinf.txt >hpccinf.txt
+sed -e "/ Ns$/s/^[0-9]*/${1:-400}/" -e '/ Ps$/s/^[0-9]*/1/' -e '/ Qs$/s/^[0-9]*/2/' /usr/share/doc/hpcc/examples/_hpccinf.txt >hpccinf.txt
 while :; do
   rm -f hpccoutf.txt
   mpiexec.openmpi -n 2 hpcc

@@ -34,13 +34,13 @@ pub const FEATURES: &[Feature] = &[
         "pseudo-terminals with both sides in the tree: modes, size, what waits, packet mode",
         Yes(TERMINALS, "a_pair_with_all_that_waits_in_it"),
         Yes(SERVERS, "a_shell_on_a_terminal_of_the_job_goes_along"),
-        "migckpt: under the same number, or not at all. migrate: both sides stay open at home; not with `-A`",
+        "migckpt: under the same number, or not at all. migrate: both sides stay open at home",
     ),
     (
         "a session on such a terminal: controlling terminal, foreground group, /dev/tty",
         Yes(TERMINALS, "a_session_with_a_job_in_the_foreground"),
         Yes(SERVERS, "a_shell_on_a_terminal_of_the_job_goes_along"),
-        "migrate: the job goes home to open that `/dev/tty`",
+        "migrate: the job goes home to open that `/dev/tty`; not with `-A`",
     ),
     (
         "script(1) around a shell with job control",

@@ -88,7 +88,6 @@ fn goes_on_from_a_checkpoint(lab: &Lab, library: &str) {
         start_ring(lab, library, "-A 1h -C /srv/jobs/saved env OMPI_MCA_rmaps_base_oversubscribe=1", 2);
     let segments = "cat /dev/shm/vader* | cksum";
     lab.until("node1", "mosctl checkpoint job:mpi");
-    lab.sh("node1", "migrate job:mpi node2").fails(4, "why:");
     let then = lab.sh("node1", segments).stdout;
     wait_until("further messages", || library != "openmpi" || lab.sh("node1", segments).stdout != then);
     lab.sh("node1", "mosctl kill -s KILL job:mpi").ok();
@@ -115,6 +114,33 @@ fn a_job_of_open_mpi_goes_on_from_a_checkpoint() {
 #[test]
 fn a_job_of_mpich_goes_on_from_a_checkpoint() {
     goes_on_from_a_checkpoint(&lab_with!("/usr/bin/mpicc.mpich"), "mpich");
+}
+
+/// Moves the job with checkpoints `mpi` to two hosts, and kills each of them after a checkpoint there.
+fn lose_hosts(lab: &Lab) {
+    for host in ["node2", "node3"] {
+        lab.until("node1", &format!("migrate job:mpi {host} && mosctl checkpoint job:mpi"));
+        lab.verb("kill", &[host]).ok();
+        lab.await_place("mpi", "node1");
+    }
+}
+
+#[test]
+fn mpi4py_outlives_its_hosts() {
+    let lab = lab_with!("/usr/lib/python3/dist-packages/mpi4py");
+    let job = start(&lab, "-A 1h -C saved mpiexec.openmpi --oversubscribe -n 2 /usr/bin/python3 exchange.py");
+    await_ranks(&lab, 2);
+    lose_hosts(&lab);
+    finish(&lab, job);
+}
+
+#[test]
+fn hpcc_outlives_its_hosts() {
+    let lab = lab_with!("/usr/bin/hpcc", "/usr/share/doc/hpcc/examples/_hpccinf.txt");
+    let job = start(&lab, "-A 1h -C saved env OMPI_MCA_rmaps_base_oversubscribe=1 sh hpcc.sh 1200");
+    lab.until("node1", "grep 'Begin of' /srv/jobs/hpccoutf.txt");
+    lose_hosts(&lab);
+    finish(&lab, job);
 }
 
 fn one_rank_moves(lab: &Lab, library: &str) -> Running {

@@ -79,3 +79,25 @@ fn a_segment_with_a_key_goes_along_if_its_user_says_so() {
     pass_at(&lab, "end", "node2");
     job.end().ok();
 }
+
+#[test]
+fn a_terminal_for_output_is_as_it_was_after_a_restart_and_a_restore() {
+    let lab = still_lab!(3);
+    lab.put("jobs/output.py", program!("output"));
+    let job = lab
+        .start_job("away", "cd /srv/jobs && mosrun -J away -A 1h -C saved /usr/bin/python3 output.py >said");
+    lab.until("node1", "[ $(mosps -a | grep -c output.py) = 2 ]");
+    lab.until("node1", "migrate job:away node2 && mosctl checkpoint job:away");
+    lab.verb("kill", &["node2"]).ok();
+    lab.await_place("away", "node1");
+    lab.until("node1", "migrate job:away node3 && mosctl checkpoint job:away");
+    lab.sh("node1", "mosctl kill -s KILL job:away").ok();
+    let ended = job.end();
+    assert!(!ended.stderr.contains("Error"), "{ended:?}");
+    lab.await_gone(&["node1", "node3"], "output.py");
+    let restored = lab.start_job("again", "cd /srv/jobs && mosrun -J again -R saved");
+    lab.until("node1", "pgrep -f '^/usr/bin/python3 output.py'");
+    lab.put("jobs/end", "");
+    restored.end().ok();
+    assert_eq!(lab.read("jobs/said"), "right\n");
+}

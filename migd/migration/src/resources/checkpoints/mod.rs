@@ -22,6 +22,7 @@ pub mod relay;
 mod restart;
 pub mod standby;
 pub(crate) mod subject;
+mod terminals;
 mod writer;
 
 use crate::job::host_link::HostLink;

@@ -4,6 +4,7 @@
 //! program that was written can be run. A handle that has ended by the restart is opened again through its pin.
 
 use super::closes::Held;
+use super::terminals::Terminal;
 use checkpoint::deputy::{locks_of_description, set_locks_of_description};
 use checkpoint::dump::marks::is_for_update;
 use checkpoint::dump::pipes;
@@ -164,6 +165,7 @@ pub struct Pins {
     mapped: BTreeMap<Vec<u8>, Pin>,
     /// Working directories, by the PIDs of their processes.
     directories: BTreeMap<i32, Pin>,
+    terminals: Vec<Terminal>,
     files: HomeFiles,
     pub owner: Owner,
 }
@@ -177,8 +179,8 @@ impl Pins {
         if view.has_semaphores() {
             return Err(io::Error::other("it shares a POSIX semaphore with another process"));
         }
-        let (open, mapped, directories, files) = Default::default();
-        let mut pins = Pins { open, mapped, directories, files, owner: owner.clone() };
+        let (open, mapped, directories, terminals, files) = Default::default();
+        let mut pins = Pins { open, mapped, directories, terminals, files, owner: owner.clone() };
         for &handle in &frozen_files.handles {
             let pin =
                 view.kind_of(handle).and_then(|kind| view.with_file(handle, |file| Pin::of(file, kind)));
@@ -189,15 +191,11 @@ impl Pins {
             if described.link.starts_with(b"socket:") {
                 return Err(io::Error::other("it has a connection to another process or machine"));
             }
-            if pin.found.kind() == libc::S_IFCHR && pin.found.device == libc::makedev(5, 2) {
-                return Err(io::Error::other(
-                    "it has a pseudo-terminal of its own, and is saved only at home",
-                ));
-            }
             pins.files.open.insert(handle, described);
             pins.open.insert(handle, pin);
         }
         pins.files.pipes = pins.own_pipes(view)?;
+        pins.terminals = Terminal::all(view, &pins.open, &mut pins.files)?;
         pins.add_nameless();
         for (path, file) in frozen_files.mapped.iter().filter_map(|path| Some((path, view.file_at(path)?))) {
             let pin = Pin::of(file.as_fd(), HandleKind::Regular { shared_position: false })?;
@@ -356,6 +354,9 @@ impl Pins {
         images: &mut [ProcessImage],
     ) -> io::Result<BTreeSet<u64>> {
         self.end_later_locks(view, held);
+        for terminal in &self.terminals {
+            handles.extend(terminal.remake(view)?);
+        }
         let (mut shared, mut paths) = (BTreeSet::new(), BTreeMap::new());
         for (&old, pin) in self.open.iter().filter(|(old, _)| !handles.contains_key(old)).collect::<Vec<_>>()
         {

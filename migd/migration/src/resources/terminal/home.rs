@@ -8,7 +8,7 @@ use crate::preflight::Inventories;
 use crate::resources::interface::{Answered, Asked, HomeSide};
 use anyhow::Result;
 use api::Blocker;
-use checkpoint::image::{FilesImage, OpenFile, ProcessImage};
+use checkpoint::image::{FilesImage, ProcessImage};
 use homefs::HomeView;
 use nix::errno::Errno;
 use std::fs;
@@ -25,11 +25,11 @@ pub struct AtHome {
 
 impl HomeSide for AtHome {
     fn prepare(&mut self, job: &Job, found: &Inventories) -> Result<(), MoveError> {
-        refuse_masters(job, found.iter().map(|(_, one)| &one.files))
+        refuse_masters(job, found.iter().map(|(pid, one)| (*pid, &one.files)))
     }
 
     fn leave(&mut self, job: &Job, images: &mut [ProcessImage]) -> Result<(), MoveError> {
-        refuse_masters(job, images.iter().map(|image| &image.files))
+        refuse_masters(job, images.iter().map(|image| (image.pid, &image.files)))
     }
 
     fn answer(&mut self, job: &mut Job, asked: &Asked<'_>) -> Option<Answered> {
@@ -37,10 +37,18 @@ impl HomeSide for AtHome {
     }
 }
 
-/// Keeps a job with checkpoints at home while it has the master of a pseudo-terminal: a checkpoint from away would lack the terminal.
-fn refuse_masters<'a>(job: &Job, tables: impl Iterator<Item = &'a FilesImage>) -> Result<(), MoveError> {
-    if job.has_checkpoints() && tables.flat_map(|table| &table.files).any(OpenFile::is_master) {
-        let what = "the master side of a pseudo-terminal, which a job with checkpoints cannot use away";
+/// Keeps a job with checkpoints at home while it has the master of a session's terminal: it could not start again with that.
+fn refuse_masters<'a>(
+    job: &Job,
+    mut tables: impl Iterator<Item = (i32, &'a FilesImage)>,
+) -> Result<(), MoveError> {
+    let has_session =
+        |pid, fd| linux::fd::copy_of(pid, fd).is_ok_and(|master| linux::pty::session(master.as_fd()).0 > 0);
+    let has_such = |(pid, table): (i32, &FilesImage)| {
+        table.numbered().any(|(fd, file)| file.is_master() && has_session(pid, fd))
+    };
+    if job.has_checkpoints() && tables.any(has_such) {
+        let what = "the master side of a pseudo-terminal with a session, which a job with checkpoints cannot use away";
         return Err(MoveError::Blocked(vec![Blocker { kind: "fd".into(), what: what.into() }]));
     }
     Ok(())
