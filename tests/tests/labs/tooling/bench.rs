@@ -7,7 +7,7 @@ use std::fs;
 use std::process::Stdio;
 use systest::lab::{Ran, moslab, unique_name, wait_for, wait_until};
 
-const MEASURES: [&str; 25] = [
+const MEASURES: [&str; 26] = [
     "freeze",
     "total",
     "heaps",
@@ -29,6 +29,7 @@ const MEASURES: [&str; 25] = [
     "balancer",
     "faults",
     "network",
+    "trusted",
     "shares",
     "make",
     "spread",

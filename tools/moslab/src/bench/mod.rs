@@ -137,7 +137,7 @@ pub fn main(arguments: &BenchArgs) -> Result<u8> {
 fn spec(lab: Lab, arguments: &BenchArgs) -> LabSpec {
     let has_share = lab == Lab::ThreeWithShares && !arguments.own_cpus;
     LabSpec {
-        nodes: if matches!(lab, Lab::Three | Lab::ThreeWithShares) { 3 } else { 2 },
+        nodes: if matches!(lab, Lab::Three | Lab::ThreeTrusted | Lab::ThreeWithShares) { 3 } else { 2 },
         cpus_per_node: vec![if has_share { plan::cpus_of_a_node() } else { 0.0 }],
         own_cpus: arguments.own_cpus,
         bandwidth: if lab == Lab::SlowLink {
@@ -146,6 +146,7 @@ fn spec(lab: Lab, arguments: &BenchArgs) -> LabSpec {
             arguments.network.clone()
         },
         round_trip: arguments.round_trip,
+        settings: Vec::from_iter((lab == Lab::ThreeTrusted).then(|| "trusted_network=true".into())),
         shared: Vec::from_iter(matches!(lab, Lab::Queue | Lab::SharedFolder).then(|| queues::SHARED.into())),
         ..LabSpec::default()
     }

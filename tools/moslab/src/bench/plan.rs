@@ -61,6 +61,8 @@ pub enum Topic {
     Faults,
     /// Servers and MPI ranks that are away: requests, pauses, round trips
     Network,
+    /// MPI ranks on a trusted network
+    Trusted,
     /// The batch queue against Slurm and `xargs`: rates, the start of a job, lists, a million tasks
     Queue,
 }
@@ -76,6 +78,7 @@ impl Topic {
         match self {
             Topic::Link => Lab::SlowLink,
             Topic::Balancer | Topic::Faults | Topic::Network => Lab::Three,
+            Topic::Trusted => Lab::ThreeTrusted,
             Topic::Shares | Topic::Make | Topic::Spread => Lab::ThreeWithShares,
             Topic::Shared | Topic::Rehome => Lab::SharedFolder,
             Topic::Queue => Lab::Queue,
@@ -91,6 +94,8 @@ pub enum Lab {
     SharedFolder,
     SlowLink,
     Three,
+    /// With the setting `trusted_network`.
+    ThreeTrusted,
     /// Each node has a share of the CPUs for itself.
     ThreeWithShares,
     Queue,

@@ -65,6 +65,7 @@ impl Session<'_> {
             Topic::Spread => spread::measure(self),
             Topic::Faults => faults::measure(self),
             Topic::Network => network::measure(self),
+            Topic::Trusted => network::trusted(self),
             Topic::Queue => queue::measure(self),
         }
     }

@@ -22,18 +22,21 @@ const SETTLE: Duration = Duration::from_millis(150);
 pub fn measure(session: &Session<'_>) -> Result<Measure> {
     let mut measure =
         Measure::new(Topic::Network, "Redis and two ranks of Open MPI, as their clients and peers see them");
-    let has = |programs: &str| {
-        run(session.cluster, 1, &format!("for one in {programs}; do command -v $one; done")).is_ok()
-    };
-    match has("redis-server redis-benchmark python3") {
+    match has(session, "redis-server redis-benchmark python3") {
         true => servers(session, &mut measure)?,
         false => session.skip(Topic::Network, "Redis", "it is not installed".into()),
     }
-    match has("mpicc.openmpi mpiexec.openmpi") {
-        true => ranks(session, &mut measure)?,
-        false => session.skip(Topic::Network, "Open MPI", "it is not installed".into()),
-    }
-    Ok(measure)
+    ranks(session, Topic::Network, &mut measure).map(|()| measure)
+}
+
+pub fn trusted(session: &Session<'_>) -> Result<Measure> {
+    let mut measure =
+        Measure::new(Topic::Trusted, "two ranks of Open MPI, with the setting `trusted_network`");
+    ranks(session, Topic::Trusted, &mut measure).map(|()| measure)
+}
+
+fn has(session: &Session<'_>, programs: &str) -> bool {
+    run(session.cluster, 1, &format!("for one in {programs}; do command -v $one; done")).is_ok()
 }
 
 fn run(cluster: &Cluster, node: usize, script: &str) -> Result<String> {
@@ -128,7 +131,9 @@ fn servers(session: &Session<'_>, measure: &mut Measure) -> Result<()> {
             stats::median(&ratios),
             wanted,
         );
-        for (connections, wanted) in [(100, 25.0), (1000, 100.0)] {
+        for (connections, wanted) in
+            [(100, 25.0), (1000, 100.0)].into_iter().take(if session.plan.short { 1 } else { 2 })
+        {
             let pauses: Vec<f64> =
                 turns.clone().map(|_| redis.pause_ms(connections)).collect::<Result<_>>()?;
             measure.want(
@@ -144,13 +149,15 @@ fn servers(session: &Session<'_>, measure: &mut Measure) -> Result<()> {
     Ok(())
 }
 
-fn ranks(session: &Session<'_>, measure: &mut Measure) -> Result<()> {
-    let cluster = session.cluster;
+fn ranks(session: &Session<'_>, topic: Topic, measure: &mut Measure) -> Result<()> {
+    if !has(session, "mpicc.openmpi mpiexec.openmpi") {
+        session.skip(topic, "Open MPI", "it is not installed".into());
+        return Ok(());
+    }
+    let (cluster, part) = (session.cluster, if session.plan.short { "32" } else { "1" });
     for node in 1..=3 {
-        let compiled = cluster
-            .exec(node)
-            .args(["sh", "-c", r#"printf %s "$0" | mpicc.openmpi -O2 -x c -o /srv/ranks -"#, RANKS[0]])
-            .status()?;
+        let compile = r#"printf %s "$0" | mpicc.openmpi -O2 -DPART=$1 -x c -o /srv/ranks -"#;
+        let compiled = cluster.exec(node).args(["sh", "-c", compile, RANKS[0], part]).status()?;
         ensure!(compiled.success(), "the ranks' program cannot be compiled");
     }
     let turn = |_| {
@@ -171,7 +178,7 @@ fn ranks(session: &Session<'_>, measure: &mut Measure) -> Result<()> {
         .value("round_trip_us", trip_us)
         .value("mbit_per_s", mbit);
     measure.show("round trip of two ranks on two hosts, µs", trip_us);
-    measure.want("that ÷ TCP between these nodes", ratio, 10.0);
+    measure.want("that ÷ TCP between these nodes", ratio, if topic == Topic::Trusted { 1.5 } else { 10.0 });
     match session.plan.link_mbit_per_s {
         Some(link) => {
             measure.want_at_least("their bandwidth ÷ the link's", mbit.map(|mbit| mbit / link), 0.9)

@@ -10,7 +10,8 @@
 #include <time.h>
 #include <unistd.h>
 
-enum { TRIPS = 501, LARGE = 1 << 20, LARGE_ONES = 128, MEMORY = 256 << 20 };
+// A short run divides all by PART.
+enum { TRIPS = 501 / PART, LARGE = 1 << 20, LARGE_ONES = 128 / PART, MEMORY = (256 << 20) / PART };
 static int rank, connection = -1;
 
 static double now(void) {
