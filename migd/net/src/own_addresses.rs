@@ -12,8 +12,10 @@ use nix::errno::Errno;
 use nix::sys::epoll::{Epoll, EpollCreateFlags, EpollEvent, EpollFlags};
 use parking_lot::{Mutex, MutexGuard};
 use std::collections::{BTreeMap, BTreeSet};
+use std::fs::File;
 use std::net::SocketAddr;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd};
+use std::os::unix::fs::FileExt;
 
 /// Most addresses that are looked at before each message of a guest's.
 const MOST_LOOKED_AT: usize = 32;
@@ -26,6 +28,8 @@ pub struct OwnAddresses(Mutex<HeldAddresses>);
 #[derive(Default)]
 pub struct HeldAddresses {
     sockets: Option<Epoll>,
+    /// The `fdinfo` of the epoll, and its text at the last look that has found no closed socket.
+    seen: Option<(File, Vec<u8>)>,
     /// Each address with the number that its sockets have in the epoll. `None`: one could not be added, so the address stays.
     numbers: BTreeMap<Name, Option<u64>>,
     last_number: u64,
@@ -56,7 +60,7 @@ impl OwnAddresses {
 
     /// Whether home may hold the address of a closed socket. A look takes time for each socket, so none is made at many.
     pub fn may_be_closed(&self) -> bool {
-        self.0.try_lock().is_some_and(|all| all.numbers.len() <= MOST_LOOKED_AT && all.closed().is_some())
+        self.0.try_lock().is_some_and(|mut all| all.numbers.len() <= MOST_LOOKED_AT && all.has_closed())
     }
 
     /// Has `tell` give up the addresses of closed sockets, unless another thread sees to that.
@@ -98,7 +102,7 @@ impl HeldAddresses {
         if name.0 == libc::SOCK_DGRAM {
             self.serve(name.0, &name.1);
         }
-        self.last_number += 1;
+        (self.last_number, self.seen) = (self.last_number + 1, None);
         self.sockets = self.sockets.take().or_else(|| Epoll::new(EpollCreateFlags::EPOLL_CLOEXEC).ok());
         let number = self.numbers.entry(name).or_insert(Some(self.last_number));
         *number = number.zip(self.sockets.as_ref()).and_then(|(number, sockets)| {
@@ -122,6 +126,30 @@ impl HeldAddresses {
     /// Whether the guests receive at a port, whatever the address.
     pub fn has_port(&self, kind: i32, port: u16) -> bool {
         self.served.iter().any(|(own, at)| (*own, at.port()) == (kind, port))
+    }
+
+    /// Like [`HeldAddresses::closed`], but quick as long as nothing changes.
+    fn has_closed(&mut self) -> bool {
+        let text = |file: &File| {
+            let mut room = [0; 4096];
+            file.read_at(&mut room, 0)
+                .ok()
+                .filter(|&length| length < room.len())
+                .map(|length| room[..length].to_vec())
+        };
+        if self.numbers.is_empty()
+            || self.seen.as_ref().is_some_and(|(file, seen)| text(file).as_ref() == Some(seen))
+        {
+            return false;
+        }
+        let file = self
+            .sockets
+            .as_ref()
+            .and_then(|sockets| File::open(format!("/proc/self/fdinfo/{}", sockets.0.as_raw_fd())).ok());
+        let seen = file.and_then(|file| text(&file).map(|text| (file, text)));
+        let has_closed = self.closed().is_some();
+        self.seen = seen.filter(|_| !has_closed);
+        has_closed
     }
 
     /// The addresses of closed sockets, if there are any.

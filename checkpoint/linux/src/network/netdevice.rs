@@ -45,6 +45,14 @@ pub fn flags(socket: BorrowedFd<'_>, name: &str) -> Result<i32, Errno> {
     Ok(u16::from_ne_bytes([answer[libc::IFNAMSIZ], answer[libc::IFNAMSIZ + 1]]).into())
 }
 
+/// Whether the socket's network has a device with this index and this name (`SIOCGIFNAME`).
+pub fn has_name(socket: BorrowedFd<'_>, index: u32, name: &str) -> bool {
+    let mut question = [0; REQUEST];
+    question[libc::IFNAMSIZ..][..4].copy_from_slice(&index.to_ne_bytes());
+    ask(socket, libc::SIOCGIFNAME as u32, &question)
+        .is_ok_and(|answer| answer.split(|&byte| byte == 0).next() == Some(name.as_bytes()))
+}
+
 /// One `struct ifreq` for each address of IPv4 (`SIOCGIFCONF`).
 pub fn addresses(socket: BorrowedFd<'_>) -> Result<Vec<u8>, Errno> {
     let mut all = vec![0u8; MOST * REQUEST];

@@ -1,4 +1,4 @@
-//! Open files without anything special: files and directories on disks of this node, pipes, terminals, `/dev/null`.
+//! Open files without anything special: files and directories on disks of this node, pipes, sockets, terminals, `/dev/null`.
 //! The kernel describes all such descriptors at once ([`bpf::files`](linux::bpf::files)), so `/proc` need not be asked
 //! for each.
 //!
@@ -63,6 +63,35 @@ pub fn read(pid: i32, descriptors: &[Descriptor]) -> Vec<Option<OpenFile>> {
     })
 }
 
+/// The open file of a socket, whose kind only a copy of the descriptor tells. `None` for any other file, and for a socket that is not plain.
+pub fn socket(descriptor: &Descriptor, pidfd: &OwnedFd) -> Option<OpenFile> {
+    (descriptor.mode & libc::S_IFMT == libc::S_IFSOCK && !is_special(descriptor)).then_some(())?;
+    let copy = linux::fd::pidfd_getfd(pidfd.as_fd(), descriptor.fd).ok()?;
+    let link = format!("socket:[{}]", descriptor.ino).into_bytes();
+    Some(described(descriptor, link, crate::inspect::sockets::classify(Some(copy.as_fd()))))
+}
+
+fn is_special(descriptor: &Descriptor) -> bool {
+    descriptor.may_have_locks
+        || descriptor.may_have_owner
+        || descriptor.flags & (libc::O_PATH | libc::O_ASYNC) as u32 != 0
+}
+
+fn described(descriptor: &Descriptor, link: Vec<u8>, kind: FileKind) -> OpenFile {
+    let Descriptor { flags, pos, dev, ino, mode, rdev, write_hint, .. } = *descriptor;
+    OpenFile {
+        flags,
+        pos,
+        link,
+        stat: (dev, ino, mode, rdev),
+        owner: (0, 0, 0),
+        write_hint,
+        locks: Vec::new(),
+        kind,
+        shared: 0,
+    }
+}
+
 /// Whether the name of a file, as seen from a root, still leads to it.
 fn leads_there(root: &OwnedFd, file: &OpenFile) -> bool {
     let Ok(path) = CString::new(file.link.get(1..).unwrap_or_default()) else { return false };
@@ -77,11 +106,8 @@ fn leads_there(root: &OwnedFd, file: &OpenFile) -> bool {
 /// The open file as `/proc` and a copy of the descriptor would describe it; `None` if it is not plain. Whether the
 /// name of a regular file still leads to it is not checked.
 fn plain(descriptor: &Descriptor) -> Option<OpenFile> {
-    let Descriptor { flags, pos, dev, ino, mode, rdev, write_hint, .. } = *descriptor;
-    let is_special = descriptor.may_have_locks
-        || descriptor.may_have_owner
-        || flags & (libc::O_PATH | libc::O_ASYNC) as u32 != 0;
-    let link = descriptor.link.as_ref().filter(|_| !is_special)?;
+    let Descriptor { dev, mode, rdev, .. } = *descriptor;
+    let link = descriptor.link.as_ref().filter(|_| !is_special(descriptor))?;
     let has_name = link.starts_with(b"/") && !link.ends_with(b" (deleted)");
     let kind = match mode & libc::S_IFMT {
         libc::S_IFREG if has_name => FileKind::Regular { deleted: false },
@@ -93,17 +119,7 @@ fn plain(descriptor: &Descriptor) -> Option<OpenFile> {
     };
     let is_known = |systems: &[i64]| systems.contains(&descriptor.magic);
     let is_known = is_served(dev) || is_known(&PLAIN) || is_known(&RENUMBERED);
-    is_known.then(|| OpenFile {
-        flags,
-        pos,
-        link: link.clone(),
-        stat: (dev, ino, mode, rdev),
-        owner: (0, 0, 0),
-        write_hint,
-        locks: Vec::new(),
-        kind,
-        shared: 0,
-    })
+    is_known.then(|| described(descriptor, link.clone(), kind))
 }
 
 /// The kind of a device that its number alone determines.

@@ -21,7 +21,14 @@ use std::path::Path;
 pub fn epoll(pid: i32, fd: i32, family: &[i32], targets: Vec<(EpollTarget, u64)>) -> FileKind {
     let mut seen: BTreeMap<i32, u32> = BTreeMap::new();
     let mut found = Vec::with_capacity(targets.len());
-    for (mut target, ino) in targets {
+    // A socket has one open file description, and an inode number of its own. Finding a target by its place makes
+    // the kernel go through all targets before it.
+    let same_socket = |(target, ino): &(EpollTarget, u64)| {
+        let found = file_identity::of(Path::new(&format!("/proc/{pid}/fd/{}", target.fd)));
+        *ino != 0 && found.is_ok_and(|found| found.is(libc::S_IFSOCK) && found.ino == *ino)
+    };
+    let are_same_sockets = crate::inspect::parallel::over(&Vec::from_iter(&targets), same_socket);
+    for ((mut target, ino), is_same_socket) in targets.into_iter().zip(are_same_sockets) {
         let which = seen.entry(target.fd).or_default();
         let is = |of: i32, number: i32| {
             kcmp::same_epoll_target((of, number), (pid, fd), target.fd, *which).unwrap_or_else(|errno| {
@@ -29,13 +36,7 @@ pub fn epoll(pid: i32, fd: i32, family: &[i32], targets: Vec<(EpollTarget, u64)>
                 errno != Errno::EBADF && (of, number) == (pid, target.fd)
             })
         };
-        // A socket has one open file description, and an inode number of its own. Finding a target by its place makes
-        // the kernel go through all targets before it.
-        let same_socket = || {
-            let found = file_identity::of(Path::new(&format!("/proc/{pid}/fd/{}", target.fd)));
-            ino != 0 && found.is_ok_and(|found| found.is(libc::S_IFSOCK) && found.ino == ino)
-        };
-        if !same_socket() && !is(pid, target.fd) {
+        if !is_same_socket && !is(pid, target.fd) {
             match elsewhere(pid, family, ino, &is) {
                 Some(at) => target.at = at,
                 None => {

@@ -9,10 +9,12 @@ use std::os::fd::BorrowedFd;
 
 /// The device that has the address, in the job's network namespace.
 pub const DEVICE: &str = "mos0";
+/// Its index. A question about a name that is missing would have the kernel look for a module (`dev_load`, net/core/dev_ioctl.c).
+pub const DEVICE_INDEX: u32 = 7700;
 
 /// Whether a socket is one of IPv4 or IPv6 in such a namespace.
 pub fn has(copy: BorrowedFd<'_>) -> bool {
-    super::is_internet(copy) && netdevice::flags(copy, DEVICE).is_ok()
+    netdevice::has_name(copy, DEVICE_INDEX, DEVICE) && super::is_internet(copy)
 }
 
 /// Whether a TCP socket connects the address `own` with one outside of the namespace.

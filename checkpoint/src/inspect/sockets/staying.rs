@@ -7,13 +7,14 @@ use super::internet::{Internet, OtherEnd, is_loopback, serves};
 use super::{Sockets, held_by, holders_outside, is_connected, is_datagram};
 use crate::image::FilesImage;
 use crate::inspect::processes::family::Family;
-use linux::fd::copy_of;
+use crate::inspect::processes::parallel;
+use linux::fd::{pidfd_getfd, pidfd_open};
 use linux::sock_diag::UnixSocket;
 use linux::{socket, socket_address as address};
 use std::cell::LazyCell;
 use std::collections::{BTreeSet, HashMap};
 use std::net::SocketAddr;
-use std::os::fd::AsFd;
+use std::os::fd::{AsFd, OwnedFd};
 
 /// The inode numbers of such Unix sockets in the tables of processes that move together. `with_common`: also of streams whose two ends
 /// these processes have, if others have one too.
@@ -58,18 +59,21 @@ struct Endpoints {
 
 impl Endpoints {
     /// `None`: the socket could not be used from away, or goes along with the job's own address.
-    fn of(ino: u64, pid: i32, fd: i32) -> Option<Endpoints> {
-        let copy = copy_of(pid, fd).ok().filter(|copy| !super::own_address::has(copy.as_fd()))?;
+    fn of(ino: u64, (pid, pidfd): (i32, &OwnedFd), fd: i32) -> Option<Endpoints> {
+        let copy =
+            pidfd_getfd(pidfd.as_fd(), fd).ok().filter(|copy| !super::own_address::has(copy.as_fd()))?;
         let number = |name| socket::number(copy.as_fd(), libc::SOL_SOCKET, name).ok();
         let kind = number(libc::SO_TYPE)?;
         let is_usual = matches!(number(libc::SO_PROTOCOL)?, libc::IPPROTO_TCP | libc::IPPROTO_UDP);
+        let remote = socket::peer_name(copy.as_fd()).ok().and_then(|name| address::read(&name));
         Some(Endpoints {
             socket: Staying { ino, pid, fd, is_of_job: false },
             kind: (is_usual && kind != libc::SOCK_RAW).then_some(kind)?,
             local: address::read(&socket::name(copy.as_fd()).ok()?)?,
-            remote: socket::peer_name(copy.as_fd()).ok().and_then(|name| address::read(&name)),
-            listens: number(libc::SO_ACCEPTCONN) == Some(1),
-            has_had_peer: socket::option(copy.as_fd(), libc::SOL_SOCKET, libc::SO_PEERNAME, 2).is_ok(),
+            remote,
+            listens: remote.is_none() && number(libc::SO_ACCEPTCONN) == Some(1),
+            has_had_peer: remote.is_some()
+                || socket::option(copy.as_fd(), libc::SOL_SOCKET, libc::SO_PEERNAME, 2).is_ok(),
         })
     }
 
@@ -85,9 +89,14 @@ impl Endpoints {
 pub fn of_internet(tables: &[(i32, &FilesImage)], relatives: &[i32], with_udp: bool) -> Vec<Staying> {
     let mut ours = Vec::new();
     for &(pid, files) in tables {
-        ours.extend(
-            super::of_table(files).into_iter().filter_map(|(ino, fd, _)| Endpoints::of(ino, pid, fd)),
-        );
+        let sockets = super::of_table(files);
+        if let Some(Ok(pidfd)) = (!sockets.is_empty()).then(|| pidfd_open(pid)) {
+            ours.extend(
+                parallel::over(&sockets, |(ino, fd, _)| Endpoints::of(ino, (pid, &pidfd), fd))
+                    .into_iter()
+                    .flatten(),
+            );
+        }
     }
     let is_apart = |relative: &&i32| !ours.is_empty() && tables.iter().all(|(pid, _)| pid != *relative);
     let theirs: BTreeSet<u64> = relatives.iter().filter(is_apart).copied().flat_map(held_by).collect();

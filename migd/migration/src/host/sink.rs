@@ -30,9 +30,7 @@ impl LinkSink for Sink {
                 }
                 Err(error) => tracing::warn!(%error, "a message of home's is not understood"),
             },
-            Channel::Sockets => {
-                self.0.stay.view.get().inspect(|view| self.0.resources.sockets.receive(view, body));
-            }
+            Channel::Sockets => self.0.resources.sockets.receive(self.0.stay.view.get(), body),
             Channel::Alive => {}
         }
     }

@@ -4,7 +4,7 @@
 
 use super::{AddressError, During, Result, gate, wait_until};
 use crate::rtnetlink::{Rtnetlink, family, link, set};
-use checkpoint::inspect::sockets::own_address::DEVICE;
+use checkpoint::inspect::sockets::own_address::{DEVICE, DEVICE_INDEX};
 use ipnet::IpNet;
 use netlink_packet_route::RouteNetlinkMessage as Message;
 use netlink_packet_route::address::{AddressAttribute, AddressFlags, AddressMessage};
@@ -97,7 +97,8 @@ pub fn make(node: &Rtnetlink, (job, namespace): (&Rtnetlink, &File), ip: IpAddr)
     let info = |kind, data| LinkAttribute::LinkInfo(vec![LinkInfo::Kind(kind), LinkInfo::Data(data)]);
 
     let macvlan = info(InfoKind::MacVlan, InfoData::MacVlan(vec![InfoMacVlan::Mode(MacVlanMode::Bridge)]));
-    let macvlan = link(0, vec![name(DEVICE), LinkAttribute::Link(parent), inside.clone(), macvlan]);
+    let macvlan =
+        link(DEVICE_INDEX, vec![name(DEVICE), LinkAttribute::Link(parent), inside.clone(), macvlan]);
     node.add(Message::NewLink(macvlan)).during("making a macvlan on the node's device")?;
 
     // A device without ARP sends to its own Ethernet address, so both ends get the same: a local one, for one receiver.

@@ -17,6 +17,7 @@
 //! The same pumps carry the datagrams of UDP. Two mirrors whose real sockets are connected with each other take a [direct path](direct).
 
 mod direct;
+mod gathering;
 pub mod home;
 pub mod host;
 pub mod options;

@@ -15,7 +15,7 @@ pub type Id = u64;
 pub const PART: usize = 256 << 10;
 
 /// The addresses of a TCP connection, as its program sees them.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Ends {
     /// The family of the program's socket. One of IPv6 may have addresses of IPv4.
     pub family: i32,
@@ -51,6 +51,12 @@ pub struct Description {
     /// The user and group that own the socket.
     pub owner: (u32, u32),
     pub stage: Stage,
+}
+
+impl Description {
+    pub fn family(&self) -> i32 {
+        self.ends.map_or(libc::AF_UNIX, |ends| ends.family)
+    }
 }
 
 /// How far a connection has come.
@@ -151,8 +157,16 @@ pub enum ToHome {
 /// A message of home's pump.
 #[derive(Debug, Serialize, Deserialize)]
 pub enum ToHost {
+    /// Precedes the freeze of a move.
+    Expect(Ends),
     /// Precedes the image of a move.
     Describe(Id, Description),
+    /// Follows it, beside the image.
+    Options(Id, Vec<SocketOption>),
+    /// The descriptions are complete. `are_fit`: all these sockets can have mirrors.
+    Described {
+        are_fit: bool,
+    },
     /// The result of connect(2): 0, or an error.
     Connected(Id, i32),
     Data(Id, #[serde(with = "serde_bytes")] Vec<u8>),

@@ -1,5 +1,6 @@
 //! The thread of either node that reads sockets and sends what it finds, and the lock that it shares with the link's thread.
 
+use super::gathering::{Answers, Gathering};
 use super::packets::Packet;
 use checkpoint::image::codec;
 use nix::errno::Errno;
@@ -57,7 +58,9 @@ pub trait Side: Send + 'static {
     fn next_turn(&self) -> Option<Due>;
     /// Takes the packets that wait to be sent.
     fn outbox(&mut self) -> Option<Outbox<Self::Packet>>;
-    fn has_packets(&self) -> bool;
+    /// Their number.
+    fn packets(&self) -> usize;
+    fn answers(&mut self) -> &mut Answers;
 }
 
 /// The time of a turn.
@@ -157,7 +160,7 @@ impl<S: Side> Pump<S> {
     pub fn change<T>(&self, change: impl FnOnce(&mut S) -> T) -> T {
         let (side, timer) = &mut *self.side.lock();
         let result = change(side);
-        self.schedule(if side.has_packets() { Some(Due::Now) } else { side.next_turn() }, timer);
+        self.schedule(if side.packets() > 0 { Some(Due::Now) } else { side.next_turn() }, timer);
         result
     }
 
@@ -236,7 +239,14 @@ pub fn send_all(carrier: &dyn Carrier, mut packets: &[impl Packet]) {
 
 impl<S: Side> Turns for Pump<S> {
     fn take_turn(&self) {
-        self.after_events(S::work);
+        let mut gathering = Gathering::default();
+        while self.after_events(|side| {
+            side.work();
+            let packets = side.packets();
+            gathering.goes_on(packets, side.answers())
+        }) {
+            std::thread::sleep(Gathering::PAUSE);
+        }
         self.send(true);
     }
 }

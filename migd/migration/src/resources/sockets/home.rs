@@ -12,23 +12,26 @@ use crate::syscalls::errno_of;
 use api::Blocker;
 use checkpoint::image::sockets::SocketOption;
 use checkpoint::image::{FileKind, ProcessImage, codec};
+use checkpoint::inspect::sockets::staying;
 use checkpoint::tracee::Tracee;
 use homefs::{HandleKind, HomeView};
+use linux::fd::copy_of;
 use linux::netdevice;
 use linux::proc::status::Status;
 use net::addresses::Addresses;
 use net::mirror::home::RealSockets;
-use net::mirror::options;
+use net::mirror::{Ends, options};
 use net::requests::{AddressRequest, NewSocket, Question, SocketRequest};
 use net::{datagrams, forwarded};
 use nix::errno::Errno;
 use nix::sys::socket::getsockopt;
 use nix::sys::socket::sockopt::PeerCredentials;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::os::unix::ffi::OsStringExt;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::thread::JoinHandle;
 use wire::session::{AT_HOME_ONLY, Reply};
 
 /// The job's addresses, and the facts that decide which of its sockets stay at home.
@@ -46,6 +49,9 @@ pub struct AtHome {
     any_stay: bool,
     /// The inode numbers of the sockets that get mirrors in the present move from home.
     pub mirrored: BTreeSet<u64>,
+    /// The connections that the look before that move has found.
+    expected: BTreeMap<u64, Ends>,
+    describing: Option<JoinHandle<()>>,
     real: RealSockets,
     /// The clients of the job's listeners ring on its host.
     are_doors_open: bool,
@@ -65,10 +71,14 @@ fn leads_to_daemon(socket: BorrowedFd<'_>) -> bool {
 
 impl HomeSide for AtHome {
     fn prepare(&mut self, job: &Job, found: &Inventories) -> Result<(), MoveError> {
-        self.any_stay =
-            !Staying::of(job.has_checkpoints(), &preflight::tables_of(found), &self.relatives, true)?
-                .forwarded
-                .is_empty();
+        let staying =
+            Staying::of(job.has_checkpoints(), &preflight::tables_of(found), &self.relatives, true, |_| {
+                false
+            })?;
+        let ends =
+            |one: &staying::Staying| Some((one.ino, Ends::of(copy_of(one.pid, one.fd).ok()?.as_fd())?));
+        self.expected = staying.connections.iter().filter_map(ends).collect();
+        self.any_stay = !staying.forwarded.is_empty();
         self.any_stay |= preflight::asks_about_routes(found);
         if self.any_stay && job.has_checkpoints() {
             let what = "a socket to another process, which a job with checkpoints cannot use away; files and pipes it can";
@@ -84,6 +94,7 @@ impl HomeSide for AtHome {
             target.notify(SocketsStay);
         }
         target.sockets.iter().for_each(|link| link.expect(&self.real));
+        self.real.foretell(self.expected.values().copied());
     }
 
     fn hold(&mut self, _: &Job, images: &[ProcessImage]) -> Result<(), MoveError> {
@@ -95,15 +106,16 @@ impl HomeSide for AtHome {
 
     fn seal(&mut self, job: &Job, _: &HostLink, images: &[ProcessImage]) -> Result<(), MoveError> {
         let view = job.view.as_ref().ok_or_else(no_view)?;
-        for file in images.iter().flat_map(|image| &image.files.files) {
-            if let Some(handle) = super::socket_handle(file).filter(|_| self.mirrored.contains(&file.stat.1))
-            {
-                self.real
-                    .add(view, handle)
-                    .map_err(|error| MoveError::while_("taking its sockets", error))?;
-            }
+        let files = images
+            .iter()
+            .flat_map(|image| &image.files.files)
+            .filter(|file| self.mirrored.contains(&file.stat.1));
+        let handles: BTreeSet<u64> = files.filter_map(super::socket_handle).collect();
+        if !handles.is_empty() {
+            let begun = self.real.hand_over(view, Vec::from_iter(handles));
+            self.describing = Some(begun.map_err(|error| MoveError::while_("taking its sockets", error))?);
         }
-        self.real.describe();
+        self.expected.clear();
         self.real.set_doors(self.addresses.for_pump(), false);
         Ok(())
     }
@@ -151,6 +163,7 @@ impl HomeSide for AtHome {
 
     fn release(&mut self, _: &mut Job) {
         self.are_doors_open = false;
+        self.describing.take().map(JoinHandle::join);
         self.real.release();
         self.addresses.clear();
     }
@@ -301,7 +314,9 @@ impl AtHome {
     /// Has the sockets of frozen processes that stay be treated like pipes to others.
     pub fn leave_sockets(&mut self, job: &Job, images: &mut [ProcessImage]) -> Result<(), MoveError> {
         let tables: Vec<_> = images.iter().map(|image| (image.pid, &image.files)).collect();
-        let staying = Staying::of(job.has_checkpoints(), &tables, &self.relatives, self.any_stay)?;
+        let staying = Staying::of(job.has_checkpoints(), &tables, &self.relatives, self.any_stay, |ino| {
+            self.expected.contains_key(&ino)
+        })?;
         // Workers connect just after their start, when the balancer moves them. The next attempt knows of these sockets.
         if !self.any_stay && !staying.forwarded.is_empty() {
             // The sockets of a script are gone by then, and it has new ones in the next freeze.

@@ -4,8 +4,9 @@ use crate::error::MoveError;
 use crate::resources::files::home::held_by_others;
 use api::Blocker;
 use checkpoint::image::{FileKind, FilesImage};
+use checkpoint::inspect::parallel;
 use checkpoint::inspect::sockets::{self, staying};
-use linux::fd::copy_of;
+use linux::fd::{copy_of, pidfd_getfd, pidfd_open};
 use net::forwarded::can_serve;
 use net::mirror::home::can_be_mirrored;
 use std::collections::BTreeSet;
@@ -16,6 +17,8 @@ use std::os::fd::AsFd;
 pub struct Staying {
     /// The guests get [mirrors](net::mirror) of these.
     pub mirrored: BTreeSet<u64>,
+    /// Those of them that are of TCP.
+    pub connections: Vec<staying::Staying>,
     /// Home makes [each call](net::forwarded) on these. A pump would read ahead what another holder of the socket may be waiting for.
     pub forwarded: BTreeSet<u64>,
     /// Some of the latter lead out of the job by TCP or UDP.
@@ -23,12 +26,14 @@ pub struct Staying {
 }
 
 impl Staying {
-    /// Looks at the tables of processes that move together. `with_common`: see [`staying::among`].
+    /// Looks at the tables of processes that move together. `with_common`: see [`staying::among`]. `was_fit`: a
+    /// socket of TCP could be mirrored a moment ago, and gets another look later.
     pub fn of(
         has_checkpoints: bool,
         tables: &[(i32, &FilesImage)],
         relatives: &[i32],
         with_common: bool,
+        was_fit: impl Fn(u64) -> bool + Sync,
     ) -> Result<Staying, MoveError> {
         let internet = staying::of_internet(tables, relatives, has_checkpoints);
         let mut left = staying::among(tables, with_common);
@@ -40,16 +45,29 @@ impl Staying {
             shared.into_iter().map(|(who, index)| tables[who].1.files[index as usize].stat.1).collect();
         let mut sorted = Staying::default();
         for &(pid, files) in tables {
-            for (ino, fd, what) in sockets::of_table(files).into_iter().filter(|(ino, ..)| left.remove(ino)) {
-                // A process that runs may have closed the socket.
-                let Ok(copy) = copy_of(pid, fd) else { continue };
+            let mut own = sockets::of_table(files);
+            own.retain(|(ino, ..)| left.remove(ino));
+            // A process that runs may have ended, or closed a socket.
+            let Some(Ok(pidfd)) = (!own.is_empty()).then(|| pidfd_open(pid)) else { continue };
+            let look = |(ino, fd, _)| {
+                if was_fit(ino) && !shared.contains(&ino) && !has_checkpoints {
+                    return Some((true, true));
+                }
+                let copy = pidfd_getfd(pidfd.as_fd(), fd).ok()?;
                 // Programs know a service manager's stream by its inode number (`JOURNAL_STREAM`), which a mirror does not have.
                 let is_standard = fd <= libc::STDERR_FILENO && !sockets::is_internet(copy.as_fd());
                 // No checkpoint could have a mirror.
-                if !shared.contains(&ino) && !is_standard && !has_checkpoints && can_be_mirrored(copy.as_fd())
-                {
+                let gets_mirror = !shared.contains(&ino)
+                    && !is_standard
+                    && !has_checkpoints
+                    && can_be_mirrored(copy.as_fd());
+                Some((gets_mirror, gets_mirror || can_serve(copy.as_fd())))
+            };
+            for (&(ino, fd, what), found) in own.iter().zip(parallel::over(&own, look)) {
+                let Some((gets_mirror, can_stay)) = found else { continue };
+                if gets_mirror {
                     sorted.mirrored.insert(ino);
-                } else if can_serve(copy.as_fd()) {
+                } else if can_stay {
                     sorted.forwarded.insert(ino);
                 } else {
                     let what = format!(
@@ -59,6 +77,8 @@ impl Staying {
                 }
             }
         }
+        sorted.connections =
+            internet.iter().filter(|one| sorted.mirrored.contains(&one.ino)).copied().collect();
         sorted.forwards_to_others =
             internet.iter().any(|one| !one.is_of_job && sorted.forwarded.contains(&one.ino));
         Ok(sorted)
@@ -73,7 +93,7 @@ impl Staying {
         // Only a slow look at all processes tells whether others have a socket too.
         let is_odd =
             |one: &staying::Staying| copy_of(one.pid, one.fd).is_ok_and(|copy| !can_serve(copy.as_fd()));
-        match connections.iter().any(is_odd).then(|| Staying::of(false, tables, relatives, true)) {
+        match connections.iter().any(is_odd).then(|| Staying::of(false, tables, relatives, true, |_| false)) {
             Some(Err(MoveError::Blocked(blockers))) => blockers,
             _ => Vec::new(),
         }

@@ -30,12 +30,14 @@ const LAST_BYTES_WITHIN_MS: u16 = 30_000;
 
 /// Whether a mirror can do all that a socket does. Nobody outside of the job may have the socket.
 pub fn can_be_mirrored(socket: BorrowedFd<'_>) -> bool {
-    /// Options that add to what is received, or that bring notices (asm-generic/socket.h): PASSCRED, TIMESTAMP, PASSSEC, TIMESTAMPNS,
-    /// TIMESTAMPING, ZEROCOPY, PASSPIDFD.
-    const EXTRAS: [i32; 7] = [16, 29, 34, 35, 37, 60, 76];
+    /// Options that add to what is received, or that bring notices (asm-generic/socket.h): TIMESTAMP, TIMESTAMPNS, TIMESTAMPING,
+    /// ZEROCOPY; and those of Unix sockets: PASSCRED, PASSSEC, PASSPIDFD.
+    const EXTRAS: [i32; 4] = [29, 35, 37, 60];
+    const EXTRAS_OF_UNIX: [i32; 3] = [16, 34, 76];
     let number = |name| socket::number(socket, SOL_SOCKET, name);
+    let lacks = |options: &[i32]| options.iter().all(|&name| number(name).unwrap_or(0) == 0);
     let is_plain = || {
-        EXTRAS.into_iter().all(|name| number(name).unwrap_or(0) == 0)
+        lacks(&EXTRAS)
             && number(libc::SO_PEEK_OFF).unwrap_or(-1) < 0
             && events_now(socket, libc::POLLPRI as u16).is_ok_and(|all| all & libc::POLLPRI as u16 == 0)
     };
@@ -46,7 +48,12 @@ pub fn can_be_mirrored(socket: BorrowedFd<'_>) -> bool {
     };
     number(libc::SO_TYPE) == Ok(libc::SOCK_STREAM)
         && match number(libc::SO_DOMAIN) {
-            Ok(libc::AF_UNIX) => socket::peer_name(socket).is_ok() && is_plain() && !has_descriptors(),
+            Ok(libc::AF_UNIX) => {
+                socket::peer_name(socket).is_ok()
+                    && is_plain()
+                    && lacks(&EXTRAS_OF_UNIX)
+                    && !has_descriptors()
+            }
             // The kernel's TLS has records.
             _ => {
                 Ends::of(socket).is_some()
@@ -126,10 +133,10 @@ impl AsFd for Connection {
 }
 
 impl Connection {
-    pub fn of(socket: OwnedFd, defaults: &Defaults) -> Result<Connection, Errno> {
+    /// [`Connection::read_options`] must follow.
+    pub fn of(socket: OwnedFd) -> Result<Connection, Errno> {
         let is_unix = socket::number(socket.as_fd(), SOL_SOCKET, libc::SO_DOMAIN)? == libc::AF_UNIX;
         let ends = if is_unix { None } else { Some(Ends::of(socket.as_fd()).ok_or(Errno::ENOTCONN)?) };
-        let own = defaults.changed(socket.as_fd(), |family| socket::make(family, libc::SOCK_STREAM, 0))?;
         let (attempt, is_shut) = match ends.map(|_| tcp_state(socket.as_fd())) {
             // Only a send tells whether a Unix stream was shut down for writing.
             None => {
@@ -147,7 +154,7 @@ impl Connection {
             socket,
             ends,
             owner: (owner.st_uid, owner.st_gid),
-            options: Overrides::of(own),
+            options: Overrides::of(Vec::new()),
             attempt,
             ending: if is_shut { Ending::Shut { is_done: true } } else { Ending::Open },
             events: EpollFlags::empty(),
@@ -160,6 +167,13 @@ impl Connection {
             received: 0,
             confirmed: 0,
         })
+    }
+
+    pub fn read_options(&mut self, defaults: &Defaults) -> Result<(), Errno> {
+        let own =
+            defaults.changed(self.socket.as_fd(), |family| socket::make(family, libc::SOCK_STREAM, 0))?;
+        self.options = Overrides::of(own);
+        Ok(())
     }
 
     pub fn describe(&self) -> Description {

@@ -7,11 +7,13 @@ mod overrides;
 mod pairs;
 mod peeking;
 
+use super::gathering::Answers;
 use super::options::Defaults;
-use super::packets::{Datagram, Description, Id, Listener, ToHome, ToHost};
+use super::packets::{Datagram, Description, Ends, Id, Listener, ToHome, ToHost};
 use super::pump::{self, Carrier, Due, EDGES, Poller, Pump, Side, TURN};
 use checkpoint::image::codec;
 use checkpoint::image::sockets::SocketOption;
+use checkpoint::inspect::parallel;
 use connection::{Connection, Read};
 use doors::Doors;
 use homefs::{HandleKind, HomeView};
@@ -22,6 +24,7 @@ use std::collections::{HashMap, VecDeque};
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
 use std::sync::Arc;
+use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 pub use connection::can_be_mirrored;
@@ -51,6 +54,7 @@ impl Default for RealSockets {
             connections: HashMap::new(),
             ready: VecDeque::new(),
             stuck: HashMap::new(),
+            answers: Answers::default(),
             defaults: Defaults::default(),
             host: None,
             next_host: None,
@@ -65,6 +69,38 @@ impl RealSockets {
         self.0.change(|all| all.add(view, id))
     }
 
+    /// Takes the sockets of frozen processes, and tells the target of their move which mirrors to make. From host to host, the
+    /// source's pump has that done.
+    ///
+    /// Most of the time goes into their options, which the target needs last. So a thread reads these, and has a second look at
+    /// whether the sockets [can be mirrored](can_be_mirrored). It must be joined before the sockets are released.
+    pub fn hand_over(&self, view: &HomeView, ids: Vec<Id>) -> io::Result<JoinHandle<()>> {
+        let found = parallel::over(&ids, |id| Connection::of(view.handle_file(id).ok_or(Errno::EMFILE)?));
+        let (packets, target) = self.0.change(|all| {
+            for (&id, connection) in ids.iter().zip(found) {
+                all.connections.insert(id, connection?);
+                view.keep_open(id);
+            }
+            Ok::<_, Errno>((all.descriptions(), all.next_host.clone().ok_or(Errno::ENOLINK)?))
+        })?;
+        pump::send_all(&*target, &packets);
+        let pump = Arc::clone(&self.0);
+        linux::threads::spawn("options", move || {
+            let options = |id| {
+                pump.change(|all| {
+                    let connection = all.connections.get_mut(&id).filter(|it| can_be_mirrored(it.as_fd()))?;
+                    connection
+                        .read_options(&all.defaults)
+                        .ok()
+                        .map(|()| ToHost::Options(id, connection.describe().options))
+                })
+            };
+            let found: Option<Vec<ToHost>> = ids.into_iter().map(options).collect();
+            let verdict = ToHost::Described { are_fit: found.is_some() };
+            pump::send_all(&*target, &Vec::from_iter(found.into_iter().flatten().chain([verdict])));
+        })
+    }
+
     /// Names the job of processes that leave home, whose connections with its other guests may take a [direct path](super::direct).
     pub fn set_job(&self, job: Option<u64>) {
         self.0.change(|all| all.pairs.job = job);
@@ -75,10 +111,15 @@ impl RealSockets {
         self.0.change(|all| all.next_host = Some(target));
     }
 
-    /// Tells that target which mirrors to make. From host to host, the source's pump has this done.
-    pub fn describe(&self) {
-        let (packets, target) = self.0.look(|all| (all.descriptions(), all.next_host.clone()));
-        target.inspect(|target| pump::send_all(&**target, &packets));
+    /// Tells that target which connections it is likely to get: those that have mirrors, and these.
+    pub fn foretell(&self, others: impl Iterator<Item = Ends>) {
+        let (mut all, target) = self.0.look(|all| {
+            (Vec::from_iter(all.connections.values().filter_map(Connection::ends)), all.next_host.clone())
+        });
+        all.extend(others);
+        target.inspect(|target| {
+            pump::send_all(&**target, &Vec::from_iter(all.into_iter().map(ToHost::Expect)))
+        });
     }
 
     /// The guests run on the target. It gets all that they have not read on their last host.
@@ -148,6 +189,7 @@ struct Sockets {
     stuck: HashMap<Id, Instant>,
     doors: Doors,
     pairs: Pairs,
+    answers: Answers,
     defaults: Defaults,
     /// The host on which the guests run.
     host: Option<Arc<dyn Host>>,
@@ -161,7 +203,8 @@ impl Sockets {
         if let Some(known) = self.connections.get(&id) {
             return Ok(known.describe());
         }
-        let connection = Connection::of(view.handle_file(id).ok_or(Errno::EMFILE)?, &self.defaults)?;
+        let mut connection = Connection::of(view.handle_file(id).ok_or(Errno::EMFILE)?)?;
+        connection.read_options(&self.defaults)?;
         view.keep_open(id);
         Ok(self.connections.entry(id).or_insert(connection).describe())
     }
@@ -189,7 +232,10 @@ impl Sockets {
             }
             ToHome::Frozen => {
                 // This thread passes the image on next, and never waits for a link.
-                self.next_host.as_ref().inspect(|target| pump::send_all(&***target, &self.descriptions()));
+                let packets = Vec::from_iter(
+                    self.descriptions().into_iter().chain([ToHost::Described { are_fit: true }]),
+                );
+                self.next_host.as_ref().inspect(|target| pump::send_all(&***target, &packets));
                 return;
             }
             ToHome::Accept { ticket, listener, options } => {
@@ -211,8 +257,9 @@ impl Sockets {
                 self.connections.get_mut(&id).into_iter().for_each(Connection::abort);
                 return;
             }
-            ToHome::Data(id, _) => {
+            ToHome::Data(id, ref part) => {
                 self.count_message(id);
+                self.answers.expect(id, part.bytes.len());
                 id
             }
             ToHome::End(id)
@@ -317,6 +364,7 @@ impl Side for Sockets {
                 Read::All(0) => {}
                 Read::All(count) => {
                     bytes += count;
+                    self.answers.note(id);
                     self.count_message(id);
                 }
                 Read::Some(count) => {
@@ -337,7 +385,11 @@ impl Side for Sockets {
         Some((packets, self.host.clone()? as Arc<dyn Carrier>))
     }
 
-    fn has_packets(&self) -> bool {
-        !self.outbox.is_empty()
+    fn answers(&mut self) -> &mut Answers {
+        &mut self.answers
+    }
+
+    fn packets(&self) -> usize {
+        self.outbox.len()
     }
 }

@@ -2,14 +2,14 @@
 
 mod bells;
 mod datagrams;
+mod expected;
 mod forged;
 mod mirror;
 mod network;
 mod paths;
 mod table;
 
-use super::options;
-use super::packets::{Description, Ends, Id, Listener, Stage, ToHome, ToHost};
+use super::packets::{Ends, Id, Listener, Stage, ToHome, ToHost};
 use super::pump::{Carrier, Pump};
 use checkpoint::image::codec;
 use checkpoint::image::sockets::SocketOption;
@@ -21,16 +21,17 @@ use nix::sys::stat::fstat;
 use nix::unistd::fchown;
 use std::io;
 use std::net::{IpAddr, SocketAddr};
-use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+use std::os::fd::{BorrowedFd, OwnedFd};
 use std::sync::{Arc, mpsc};
 use std::time::{Duration, Instant};
 use table::Table;
 
+pub use expected::Ports;
 pub(super) use network::Network;
 pub use table::Place;
 
-/// The longest wait for the peers of direct paths, and the time between two looks.
-const PARTING_LIMIT: Duration = Duration::from_secs(5);
+/// The longest wait for home and for the peers of direct paths, and the time between two looks.
+const WAIT_LIMIT: Duration = Duration::from_secs(5);
 const LOOK_EVERY: Duration = Duration::from_micros(200);
 
 /// The way home, and what the pump needs of the host shepherd.
@@ -90,29 +91,27 @@ impl Mirrors {
         Ok(())
     }
 
-    /// Makes the socket for a mirror that home has described. `None`: it has not, so the socket has no mirror.
-    pub fn make(&self, id: Id) -> Option<Result<OwnedFd, Errno>> {
-        self.0.change(|table| {
-            let family = table.described.get(&id)?.ends.map_or(libc::AF_UNIX, |ends| ends.family);
-            Some(table.network().and_then(|network| network.socket(family, libc::SOCK_STREAM)))
-        })
+    /// Makes the sockets for those of these handles that home has described. The others have no mirrors.
+    pub fn make(&self, ids: &[Id], ports: &Ports) -> Result<Vec<(Id, OwnedFd)>, Errno> {
+        self.0.change(|table| table.make_described(ids, ports))
     }
 
     /// Whether such a mirror will be connected.
     pub fn is_connected(&self, id: Id) -> bool {
         self.0.look(|table| {
-            table.described.get(&id).is_some_and(|it| matches!(it.stage, Stage::Open | Stage::Shut))
+            table.expected.described.get(&id).is_some_and(|it| matches!(it.stage, Stage::Open | Stage::Shut))
         })
     }
 
     /// Connects the sockets that [`Mirrors::make`] has made. The guests' listeners must have their addresses by now.
+    /// `ESTALE`: a real socket has got something during the move that a mirror cannot have.
     pub fn arrive(&self, made: Vec<(Id, OwnedFd)>) -> Result<(), Errno> {
-        self.0.change(|table| {
-            let mut described = std::mem::take(&mut table.described);
-            made.into_iter().try_for_each(|(id, socket)| {
-                table.add_described(id, socket.as_fd(), &described.remove(&id).ok_or(Errno::ENOENT)?)
-            })
-        })
+        let verdict = || self.0.look(|table| table.expected.verdict);
+        await_until(|| made.is_empty() || verdict().is_some())?;
+        if verdict() == Some(false) {
+            return Err(Errno::ESTALE);
+        }
+        self.0.change(|table| table.arrive(&made))
     }
 
     /// The mirror that has an inode number.
@@ -169,7 +168,7 @@ impl Mirrors {
     ) -> Result<(), Errno> {
         self.0.change(|table| {
             table.close_inode(fstat(socket)?.st_ino);
-            let added = table.add(id, socket, ends, Stage::Connecting, options);
+            let added = table.add(id, socket, ends, options);
             table.outbox.push(if added.is_ok() {
                 ToHome::Attach(id)
             } else {
@@ -226,10 +225,7 @@ impl Mirrors {
     /// Like [`Mirrors::catch_up`], after a guest has ended. Home gets all of the mirrors that this has closed.
     pub fn send_closes(&self) {
         if !self.is_empty() {
-            while self
-                .0
-                .change_and_send(Table::part_closed)
-                .is_some_and(|since| since.elapsed() < PARTING_LIMIT)
+            while self.0.change_and_send(Table::part_closed).is_some_and(|since| since.elapsed() < WAIT_LIMIT)
             {
                 std::thread::sleep(LOOK_EVERY);
             }
@@ -240,13 +236,7 @@ impl Mirrors {
     /// Makes the real sockets complete: the guests are frozen. `copy` gives a descriptor of the mirror that has an inode number, or
     /// `None` if no guest has it. From here on home hears of no close, as this copy of the guests may be ended.
     pub fn freeze(&self, mut copy: impl FnMut(u64) -> Option<Result<OwnedFd, Errno>>) -> Result<(), Errno> {
-        let begun = Instant::now();
-        while !self.0.change_and_send(|table| table.suspend_paths(&mut copy)) {
-            if begun.elapsed() > PARTING_LIMIT {
-                return Err(Errno::ETIMEDOUT);
-            }
-            std::thread::sleep(LOOK_EVERY);
-        }
+        await_until(|| self.0.change_and_send(|table| table.suspend_paths(&mut copy)))?;
         self.0.change_and_send(|table| table.freeze(copy))
     }
 
@@ -266,15 +256,13 @@ impl Mirrors {
     }
 }
 
-/// Gives a new mirror the options and the owner of its real socket.
-fn liken(socket: BorrowedFd<'_>, description: &Description) -> Result<(), Errno> {
-    // The buffer at home decides how much the peer may send. A small one here would stall the far end's large segments.
-    let wanted =
-        description.options.iter().filter(|one| !options::is(one, libc::SOL_SOCKET, libc::SO_RCVBUF));
-    wanted.for_each(|option| _ = options::set(socket, option));
-    if description.stage == Stage::Shut {
-        socket::shutdown(socket, libc::SHUT_WR)?;
+fn await_until(mut is_done: impl FnMut() -> bool) -> Result<(), Errno> {
+    let begun = Instant::now();
+    while !is_done() {
+        if begun.elapsed() > WAIT_LIMIT {
+            return Err(Errno::ETIMEDOUT);
+        }
+        std::thread::sleep(LOOK_EVERY);
     }
-    let (user, group) = description.owner;
-    fchown(socket, Some(user.into()), Some(group.into()))
+    Ok(())
 }

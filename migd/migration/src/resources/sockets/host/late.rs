@@ -16,7 +16,8 @@ pub struct LateFrames {
 
 impl LateFrames {
     /// Delivers a frame, at once or in its turn.
-    pub fn deliver(self: &Arc<Self>, frame: Vec<u8>, view: &Arc<HostView>, mirrors: &Mirrors) {
+    pub fn deliver(self: &Arc<Self>, frame: Vec<u8>, view: Option<&Arc<HostView>>, mirrors: &Mirrors) {
+        let Some(view) = view else { return pass_on(&frame, mirrors) };
         view.hear();
         let mut frames = self.frames.lock();
         if frames.is_empty() && view.are_names_settled() {

@@ -47,7 +47,7 @@ pub struct OnHost {
 
 impl OnHost {
     /// Takes a frame of home's pump, in the link's thread.
-    pub fn receive(&self, view: &Arc<HostView>, frame: Vec<u8>) {
+    pub fn receive(&self, view: Option<&Arc<HostView>>, frame: Vec<u8>) {
         self.late.deliver(frame, view, &self.mirrors);
     }
 

@@ -10,7 +10,8 @@ use checkpoint::image::{FileKind, FilesImage, ProcessImage};
 use checkpoint::inspect::sockets::internet::is_of_loopback;
 use linux::fd::copy_of;
 use linux::socket_address as address;
-use net::mirror::{Id, Listener};
+use net::mirror::host::Ports;
+use net::mirror::{Id, Listener, options};
 use nix::errno::Errno;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::net::{IpAddr, SocketAddr};
@@ -42,14 +43,26 @@ impl OnHost {
         let connected: BTreeSet<u64> =
             handles.iter().filter(|(id, _)| self.mirrors.is_connected(**id)).map(|(_, ino)| *ino).collect();
         connecting::end_calls_on(images, &connected);
-        let made =
-            handles.into_keys().filter_map(|id| Some(self.mirrors.make(id)?.map(|socket| (id, socket))));
-        made.collect::<Result<_, _>>().context("making its sockets")
+        let mut ports = Ports::default();
+        for socket in images.iter().flat_map(|image| &image.files.sockets) {
+            let own = [&socket.name, &socket.peer_name]
+                .into_iter()
+                .filter_map(|name| Some(address::read(name)?.port()));
+            let shares = socket.options.contains(&options::number(libc::SOL_SOCKET, libc::SO_REUSEADDR, 1));
+            ports.exclusive.extend(own.clone().filter(|_| !shares || socket.listening.is_none()));
+            ports.all.extend(own);
+        }
+        self.mirrors.make(&Vec::from_iter(handles.into_keys()), &ports).context("making its sockets")
     }
 
     /// Connects them, when the processes are rebuilt.
     pub fn connect_mirrors(&self, made: Vec<(Id, OwnedFd)>) -> anyhow::Result<()> {
-        self.mirrors.arrive(made).context("connecting its sockets")
+        match self.mirrors.arrive(made) {
+            Err(Errno::ESTALE) => anyhow::bail!(
+                "one of its sockets has just got urgent data, a descriptor or an option that only home can serve"
+            ),
+            arrived => arrived.context("connecting its sockets"),
+        }
     }
 
     /// Has home get the datagrams of the connected sockets of UDP that processes have brought along, unless these are for one of them.

@@ -3,12 +3,13 @@
 //! The shepherd has no descriptor of the mirror itself, which would keep it open. It asks sock_diag(7) how much the guest has read.
 
 mod direct;
+mod making;
 mod positions;
 
 pub use direct::Surroundings;
 
 use super::forged::Verdict;
-use super::network::{Network, Pending};
+use super::network::Network;
 use crate::mirror::options::{self, set_number};
 use crate::mirror::packets::{Ends, Id, PART, Part, ToHome};
 use crate::mirror::unwritten::Unwritten;
@@ -113,7 +114,7 @@ fn tune(far_end: BorrowedFd<'_>, is_tcp: bool) {
 
 impl Mirror {
     /// `far_end`: `None` for a socket that was never connected.
-    pub fn new(inode: u64, ends: Option<Ends>, far_end: Option<OwnedFd>) -> Mirror {
+    fn new(inode: u64, ends: Option<Ends>, far_end: Option<OwnedFd>) -> Mirror {
         far_end.as_ref().inspect(|far_end| tune(far_end.as_fd(), ends.is_some()));
         Mirror {
             inode,
@@ -135,12 +136,6 @@ impl Mirror {
             pause: Duration::ZERO,
             is_listed: false,
         }
-    }
-
-    pub fn connecting(inode: u64, Pending { far_end, ends, next }: Pending) -> Mirror {
-        let mut mirror = Mirror::new(inode, Some(ends), Some(far_end));
-        (mirror.attempt, mirror.positions) = (Attempt::Pending(next), Positions::after_syn(next));
-        mirror
     }
 
     pub fn far_end(&self) -> Option<BorrowedFd<'_>> {

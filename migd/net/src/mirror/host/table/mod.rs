@@ -1,19 +1,22 @@
 //! The mirrors of a sandbox, and the order in which the pump attends to them.
 
+mod pairing;
+
 use super::bells::Bells;
 use super::datagrams::{self, Catchers};
-use super::mirror::{Mirror, Surroundings};
+use super::expected::{Expected, Ports};
+use super::mirror::Mirror;
 use super::network::Network;
 use super::paths::Paths;
-use super::{Accepted, Found, Home, liken};
-use crate::mirror::direct::{self, Origins, Underlay};
+use super::{Accepted, Found, Home};
+use crate::mirror::direct::{self, Underlay};
+use crate::mirror::gathering::Answers;
 use crate::mirror::packets::{Description, Ends, Id, PART, Stage, ToHome, ToHost};
 use crate::mirror::pump::{Carrier, Due, EDGES, Poller, Side, TURN};
 use checkpoint::image::sockets::SocketOption;
 use nix::errno::Errno;
 use nix::poll::PollTimeout;
 use nix::sys::epoll::{Epoll, EpollCreateFlags, EpollEvent, EpollFlags};
-use nix::sys::stat::fstat;
 use std::collections::{BTreeSet, HashMap, HashSet, VecDeque};
 use std::net::SocketAddr;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
@@ -45,8 +48,8 @@ pub struct Table {
     /// Mirrors that may have bytes. Each is here once at most.
     ready: VecDeque<Id>,
     looks: BTreeSet<(Instant, Id)>,
-    /// The mirrors of the move that is under way.
-    pub described: HashMap<Id, Description>,
+    pub expected: Expected,
+    answers: Answers,
     paths: Paths,
     pub bells: Bells,
     pub catchers: Catchers,
@@ -69,7 +72,8 @@ impl Table {
             open: None,
             ready: VecDeque::new(),
             looks: BTreeSet::new(),
-            described: HashMap::new(),
+            answers: Answers::default(),
+            expected: Expected::default(),
             paths: Paths::default(),
             bells: Bells::default(),
             catchers: Catchers::default(),
@@ -106,6 +110,10 @@ impl Table {
         Ok(Arc::clone(self.network.insert(Arc::new(opened))))
     }
 
+    fn expects(&self) -> bool {
+        self.place.is_some() && self.expected.has_work()
+    }
+
     pub fn is_empty(&self) -> bool {
         self.mirrors.is_empty() && self.catchers.is_empty()
     }
@@ -131,29 +139,20 @@ impl Table {
         Some(Found { id, is_unix: mirror.ends.is_none(), has_other_names: mirror.has_other_names })
     }
 
-    /// Connects a socket as the mirror of a real one. `options`: those that it has or will get.
+    /// Has a guest's socket with these options begin to connect, as the mirror of a real one.
     pub fn add(
         &mut self,
         id: Id,
         socket: BorrowedFd<'_>,
         ends: Option<Ends>,
-        stage: Stage,
         options: &[SocketOption],
     ) -> Result<(), Errno> {
-        let (network, inode) = (self.network()?, fstat(socket)?.st_ino);
-        let mut mirror = match (ends, stage) {
-            (None, _) => Mirror::new(inode, None, Some(network.connect_unix(socket)?)),
-            (Some(_), Stage::Unconnected) => Mirror::new(inode, ends, None),
-            (Some(ends), Stage::Connecting) => {
-                Mirror::connecting(inode, network.begin_to_connect(socket, ends)?)
-            }
-            (Some(ends), Stage::Open | Stage::Shut) => {
-                let (far_end, ends) = network.connect_quietly(socket, ends)?;
-                Mirror::new(inode, Some(ends), Some(far_end))
-            }
-        };
-        mirror.has_other_names |= mirror.ends != ends;
+        let mut mirror = Mirror::connect(&*self.network()?, socket, ends, Stage::Connecting)?;
         options.iter().for_each(|option| mirror.note_option(option));
+        self.insert(id, socket, mirror)
+    }
+
+    fn insert(&mut self, id: Id, socket: BorrowedFd<'_>, mirror: Mirror) -> Result<(), Errno> {
         let open = match &mut self.open {
             Some(open) => open,
             none => none.insert(Epoll::new(EpollCreateFlags::EPOLL_CLOEXEC)?),
@@ -165,20 +164,31 @@ impl Table {
             self.poller.watch(far_end, id, EDGES).map_err(|_| Errno::ENOMEM)?;
         }
         self.room.resize(PART, 0);
-        self.by_inode.insert(inode, id);
+        self.by_inode.insert(mirror.inode, id);
         self.mirrors.insert(id, mirror);
         self.plan_look(id);
         Ok(())
     }
 
-    pub fn add_described(
-        &mut self,
-        id: Id,
-        socket: BorrowedFd<'_>,
-        description: &Description,
-    ) -> Result<(), Errno> {
-        self.add(id, socket, description.ends, description.stage, &description.options)?;
-        liken(socket, description)
+    /// Makes the sockets for those of these handles that home has described.
+    pub fn make_described(&mut self, ids: &[Id], ports: &Ports) -> Result<Vec<(Id, OwnedFd)>, Errno> {
+        if self.expected.described.is_empty() {
+            self.expected = Expected::default();
+            return Ok(Vec::new());
+        }
+        self.network()?.within(|| self.expected.sockets(ids, ports))
+    }
+
+    /// Connects them.
+    pub fn arrive(&mut self, made: &[(Id, OwnedFd)]) -> Result<(), Errno> {
+        let expected = std::mem::take(&mut self.expected);
+        if made.is_empty() {
+            return Ok(());
+        }
+        let mirrors = expected.complete(&*self.network()?, made);
+        made.iter()
+            .zip(mirrors)
+            .try_for_each(|((id, socket), mirror)| self.insert(*id, socket.as_fd(), mirror?))
     }
 
     pub fn set_option(&mut self, id: Id, option: SocketOption) {
@@ -193,14 +203,29 @@ impl Table {
     }
 
     fn make_accepted(&mut self, id: Id, description: &Description) -> Result<OwnedFd, Errno> {
-        let family = description.ends.map_or(libc::AF_UNIX, |ends| ends.family);
-        let socket = self.network()?.socket(family, libc::SOCK_STREAM)?;
-        self.add_described(id, socket.as_fd(), description).map(|()| socket)
+        let network = self.network()?;
+        let socket = network.socket(description.family(), libc::SOCK_STREAM)?;
+        let mirror = Mirror::connect(&network, socket.as_fd(), description.ends, description.stage)?
+            .liken(socket.as_fd(), description)?;
+        self.insert(id, socket.as_fd(), mirror).map(|()| socket)
     }
 
     pub fn receive(&mut self, packet: ToHost) {
         let id = match packet {
-            ToHost::Describe(id, description) => return drop(self.described.insert(id, description)),
+            ToHost::Expect(ends) => return self.expected.add(ends),
+            ToHost::Describe(id, description) => {
+                self.expected.verdict = None;
+                return drop(self.expected.described.insert(id, description));
+            }
+            ToHost::Options(id, options) => {
+                return self
+                    .expected
+                    .described
+                    .get_mut(&id)
+                    .into_iter()
+                    .for_each(|it| it.options.clone_from(&options));
+            }
+            ToHost::Described { are_fit } => return self.expected.verdict = Some(are_fit),
             // The network may lose any datagram.
             ToHost::Datagram { datagram, hops, class } => {
                 let _ =
@@ -238,7 +263,10 @@ impl Table {
         let (Some(mirror), Some(network)) = (self.mirrors.get_mut(&id), &self.network) else { return };
         match packet {
             ToHost::Connected(_, errno) => mirror.connected(errno, network),
-            ToHost::Data(_, bytes) => mirror.push(bytes),
+            ToHost::Data(_, bytes) => {
+                self.answers.expect(id, bytes.len());
+                mirror.push(bytes);
+            }
             ToHost::End(_) => mirror.peer_sends_no_more(),
             ToHost::Reset(_) => mirror.peer_takes_no_more(),
             ToHost::Written(_, total) => mirror.confirm(total),
@@ -250,77 +278,6 @@ impl Table {
         }
         self.list(id);
         self.plan_look(id);
-    }
-
-    fn pair(&mut self, id: Id, origins: Origins) {
-        let may_pair = !self.paths.are_suspended && !self.paths.are_forbidden;
-        if let (true, Ok(network), Some(place)) = (may_pair, self.network(), &self.place) {
-            self.paths.prepare(network, &self.poller, place.underlay);
-            let mut is_offered = false;
-            self.on_path(id, |mirror, around| is_offered = mirror.pair(origins, around).is_some());
-            if is_offered {
-                return;
-            }
-        }
-        self.outbox.push(ToHome::Unpair { id, has_failed: !self.paths.are_suspended });
-    }
-
-    /// Does something with the direct path of a mirror, and all that follows from it.
-    fn on_path(&mut self, id: Id, act: impl FnOnce(&mut Mirror, &mut Surroundings<'_>)) {
-        let (Some(mirror), Some(network), Some(place), Some(tunnel)) =
-            (self.mirrors.get_mut(&id), &self.network, &self.place, self.paths.tunnel())
-        else {
-            return;
-        };
-        let was_bypassing = mirror.is_bypassing();
-        let mut around = Surroundings { id, network, tunnel, home: &*place.home, outbox: &mut self.outbox };
-        act(mirror, &mut around);
-        let due = mirror.advance(&mut around);
-        if was_bypassing && due.is_none() {
-            if mirror.far_end().is_some_and(|far_end| self.poller.watch(far_end, id, EDGES).is_err()) {
-                self.outbox.push(ToHome::Close { id, resets: true });
-                return self.close(id);
-            }
-            self.plan_look(id);
-        }
-        self.plan_path(id, due);
-    }
-
-    fn plan_path(&mut self, id: Id, due: Option<Instant>) {
-        self.paths.plan(id, due);
-        if self.paths.is_empty() {
-            self.place.as_ref().inspect(|place| _ = place.home.suspend_write_behind(false));
-        }
-    }
-
-    fn part_all(&mut self) {
-        self.paths.ids().into_iter().for_each(|id| self.on_path(id, Mirror::part));
-    }
-
-    /// Ends the direct paths for good.
-    pub fn forbid_paths(&mut self) {
-        if !std::mem::replace(&mut self.paths.are_forbidden, true) {
-            self.part_all();
-            self.outbox.push(ToHome::UsesLocks);
-        }
-    }
-
-    /// Ends the direct paths of frozen guests. `true`: that is done, and home has all that they have read. See [`Table::freeze`] for `copy`.
-    pub fn suspend_paths(&mut self, mut copy: impl FnMut(u64) -> Option<Result<OwnedFd, Errno>>) -> bool {
-        self.paths.are_suspended = true;
-        self.part_all();
-        self.paths.is_empty()
-            && self.mirrors.values().all(|mirror| mirror.is_behind_home(|| copy(mirror.inode)?.ok()))
-    }
-
-    /// Ends the direct paths of the mirrors that no guest has. Returns the last time at which one has begun to part that is not done.
-    pub fn part_closed(&mut self) -> Option<Instant> {
-        let (network, mut ids) = (self.network.clone()?, self.paths.ids());
-        ids.retain(|&id| {
-            self.mirrors.get_mut(&id).is_some_and(|mirror| !mirror.look_at(id, &network, &mut self.outbox))
-        });
-        ids.iter().for_each(|&id| self.on_path(id, Mirror::part));
-        ids.iter().filter_map(|id| self.mirrors.get(id)?.parts_since()).max()
     }
 
     /// Puts a mirror on the list of work if it may have bytes for home.
@@ -360,6 +317,7 @@ impl Table {
             let Some(mirror) = self.mirrors.get_mut(&id) else { continue };
             mirror.is_listed = false;
             bytes += mirror.read(id, &mut self.room, &mut self.outbox);
+            self.answers.note(id);
             ended.extend(mirror.may_be_closed().then_some(id));
             self.list(id);
         }
@@ -503,6 +461,10 @@ impl Side for Table {
         if self.is_frozen {
             return;
         }
+        if self.expects() {
+            let network = self.network().ok();
+            self.expected.make_some(network.as_deref());
+        }
         self.read(TURN);
         let (now, mut due) = (Instant::now(), Vec::new());
         for (_, id) in self.looks.extract_if(..=(now, Id::MAX), |_| true) {
@@ -516,7 +478,8 @@ impl Side for Table {
     fn next_turn(&self) -> Option<Due> {
         let look = self.looks.first().map(|(at, _)| *at);
         let next = [look, self.bells.next_turn(), self.paths.next_turn()].into_iter().flatten().min();
-        if self.ready.is_empty() { next.map(Due::At) } else { Some(Due::Now) }.filter(|_| !self.is_frozen)
+        if self.ready.is_empty() && !self.expects() { next.map(Due::At) } else { Some(Due::Now) }
+            .filter(|_| !self.is_frozen)
     }
 
     fn outbox(&mut self) -> Option<(Vec<ToHome>, Arc<dyn Carrier>)> {
@@ -524,7 +487,11 @@ impl Side for Table {
         Some((packets, self.place.as_ref()?.home.clone() as Arc<dyn Carrier>))
     }
 
-    fn has_packets(&self) -> bool {
-        !self.outbox.is_empty()
+    fn answers(&mut self) -> &mut Answers {
+        &mut self.answers
+    }
+
+    fn packets(&self) -> usize {
+        self.outbox.len()
     }
 }
