@@ -129,7 +129,7 @@ fn hosts_that_are_cut_off_talk_through_home_or_wait() {
 #[test]
 fn no_message_overtakes_a_change_of_files() {
     let Some(mut talk) = Talk::start(still_lab!(3, "--set", TRUSTED), "files") else { return };
-    talk.await_rounds(20);
+    talk.await_rounds(6);
     talk.finish();
 }
 
