@@ -1,4 +1,4 @@
-"""A child writes numbers to a pseudo-terminal faster than its parent reads them, until the file `end` is there. None may be lost or doubled."""
+"""A child writes numbers to a pseudo-terminal faster than its parent reads them, until the file `end` is there."""
 import itertools
 import os
 import time

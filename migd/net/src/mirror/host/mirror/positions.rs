@@ -3,6 +3,7 @@
 use super::super::network::SCALE;
 use crate::mirror::direct::{Numbering, Origins};
 
+#[derive(Default)]
 pub struct Positions {
     /// The sequence number of the guest's first byte. That of its peer's is 0.
     first: u32,
@@ -17,22 +18,9 @@ pub struct Positions {
     pub were_paired: bool,
 }
 
-impl Default for Positions {
-    fn default() -> Positions {
-        Positions { has_sent_syn: false, ..Positions::after_syn(0) }
-    }
-}
-
 impl Positions {
     pub fn after_syn(first: u32) -> Positions {
-        Positions {
-            first,
-            has_sent_syn: true,
-            sent_past_home: 0,
-            received_past_home: 0,
-            ahead: 0,
-            were_paired: false,
-        }
+        Positions { first, has_sent_syn: true, ..Positions::default() }
     }
 
     pub fn scale(&self) -> u32 {
