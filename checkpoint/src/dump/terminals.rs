@@ -206,7 +206,7 @@ mod tests {
                 .expect("set");
             nix::fcntl::fcntl(&pair.slave, nix::fcntl::FcntlArg::F_SETFL(nix::fcntl::OFlag::O_NONBLOCK))
                 .expect("set");
-            let mut written = Vec::new();
+            let mut written: Vec<u8> = Vec::new();
             // The poll makes room, as the kernel does in the background.
             while events_now(pair.master.as_fd(), libc::POLLIN as u16).is_ok() {
                 let next = Vec::from_iter((written.len()..).take(size).map(|at| (at % 251) as u8));

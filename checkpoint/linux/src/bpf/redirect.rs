@@ -24,7 +24,7 @@ pub const FLOW_AT: usize = ETHERNET + 12;
 /// The most flows, and the most labels.
 const ENTRIES: u32 = 4096;
 
-/// What becomes of the segments of a flow. Their timestamps are blanked, as the receiver knows another clock.
+/// The treatment of the segments of a flow. Their timestamps are blanked, as the receiver knows another clock.
 #[repr(C)]
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Rule {

@@ -14,7 +14,7 @@
 //! - Home accepts a connection only for a guest that is in accept(2). Until then a *bell*, a connection of the host shepherd's own,
 //!   makes the guest's listener readable.
 //!
-//! The same pumps carry the datagrams of UDP. Two mirrors whose real sockets are connected with each other take a [direct path](direct).
+//! Datagrams of UDP take these pumps too. Two mirrors whose real sockets are connected with each other take a [direct path](direct).
 
 mod direct;
 mod gathering;

@@ -1,6 +1,6 @@
 //! Pseudo-terminals of which the guests have both sides, as `mpiexec` has one for the output of each rank.
 //!
-//! What has passed through one since the checkpoint cannot be taken back. So a job that starts again gets a new one, with the
+//! Bytes that have passed through one since the checkpoint cannot be taken back. So a job that starts again gets a new one, with the
 //! modes and the unread bytes of the checkpoint. That is not possible for the terminal of a session.
 
 use super::pins::Pin;

@@ -17,7 +17,7 @@ use std::os::fd::AsFd;
 pub struct Staying {
     /// The guests get [mirrors](net::mirror) of these.
     pub mirrored: BTreeSet<u64>,
-    /// Those of them that are of TCP.
+    /// The mirrored sockets of TCP.
     pub connections: Vec<staying::Staying>,
     /// Home makes [each call](net::forwarded) on these. A pump would read ahead what another holder of the socket may be waiting for.
     pub forwarded: BTreeSet<u64>,

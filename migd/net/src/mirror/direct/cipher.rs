@@ -57,11 +57,11 @@ mod tests {
     proptest! {
         #![proptest_config(ProptestConfig { rng_seed: proptest::test_runner::RngSeed::Fixed(89), ..ProptestConfig::default() })]
         #[test]
-        fn a_datagram_opens_once_and_only_unchanged(key: Key, contents in vec(any::<u8>(), 0..1500), at: Index, bit in 0..8) {
+        fn a_datagram_opens_once_and_only_unchanged(key: Key, contents in vec(any::<u8>(), 0..1500), at: Index, bit in 0..8u8) {
             let (mut sender, mut receiver) = (Cipher::new(&key), Cipher::new(&key));
             let [first, second] = [0; 2].map(|_| sender.seal(&[7; 12], &mut contents.clone()).expect("sealed"));
             let mut changed = second.clone();
-            changed[12 + at.index(second.len() - 12)] ^= 1 << bit;
+            changed[12 + at.index(second.len() - 12)] ^= 1u8 << bit;
             prop_assert!(receiver.open(&mut changed).is_none());
             prop_assert!(receiver.open(&mut second.clone()[..at.index(second.len())]).is_none());
             prop_assert_eq!(receiver.open(&mut second.clone()).map(Vec::from), Some(contents));

@@ -18,7 +18,7 @@ const IN_A_TURN: usize = 32;
 #[derive(Default)]
 pub struct Ports {
     pub all: HashSet<u16>,
-    /// Those of sockets without `SO_REUSEADDR`.
+    /// The ports of sockets without `SO_REUSEADDR`.
     pub exclusive: HashSet<u16>,
 }
 
@@ -27,7 +27,7 @@ pub struct Expected {
     /// The connections that the job had before its freeze.
     unmade: Vec<Ends>,
     ready: HashMap<Ends, (OwnedFd, Mirror)>,
-    /// Those that it has in the freeze, and the ones among them that were ready.
+    /// The connections that it has in the freeze, and their mirrors that were ready.
     pub described: HashMap<Id, Description>,
     taken: Mutex<HashMap<Id, Mirror>>,
     /// Whether all real sockets are fit for their mirrors. `None`: home is still looking at them, and their options are missing.

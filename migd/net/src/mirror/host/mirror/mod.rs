@@ -314,7 +314,7 @@ impl Mirror {
         self.written + self.positions.ahead
     }
 
-    /// The same, for a mirror whose kernel has counted so many. The peer's end is one of these, but is never counted as unread.
+    /// The bytes from home among so many that a mirror's kernel has received. The peer's end is one of the latter, but is never counted as unread.
     fn arrived(&self, counted: u64) -> u64 {
         self.positions.relayed(counted).min(if self.end == PeersEnd::Passed {
             self.given()
