@@ -77,7 +77,7 @@ impl Host {
             self.report_closes(false);
         }
         if self.guests.known.len() == 1 {
-            self.shared.resources.sockets.mirrors.send_closes();
+            self.shared.resources.sockets.mirrors.send_last_closes();
         }
         self.stay.guests.lock().remove(&inside);
         let guest = self.guests.known.remove(at);

@@ -92,8 +92,11 @@ def work(me: int) -> None:
             break
         time.sleep(0.005)
     # A worker ends as soon as its kernel has the last bytes.
-    last = random.Random(0).randbytes(1 << 20)
+    last = random.Random(0).randbytes(20_000 if os.path.exists("few") else 1 << 20)
     if me == 1:
+        Path("ends").touch()
+        while os.path.exists("hold"):
+            time.sleep(0.01)
         link.sendall(last)
     else:
         time.sleep(0.2)

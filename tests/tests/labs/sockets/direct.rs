@@ -156,3 +156,17 @@ fn a_killed_worker_ends_the_connection() {
         "{ended:?}"
     );
 }
+
+#[test]
+fn the_last_bytes_of_a_worker_wait_for_a_peer_that_is_cut_off() {
+    let Some(talk) = Talk::start(still_lab!(3), "streams") else { return };
+    ["jobs/few", "jobs/hold", "jobs/end"].into_iter().for_each(|name| talk.lab.put(name, ""));
+    talk.lab.await_file("jobs/ends");
+    talk.lab.verb("partition", &["node2"]).ok();
+    talk.lab.sh("node1", "rm /srv/jobs/hold").ok();
+    talk.lab.await_gone(&["node3"], "talk.py");
+    // This is longer than any other wait of the host's.
+    std::thread::sleep(std::time::Duration::from_secs(6));
+    talk.lab.verb("heal", &[]).ok();
+    talk.finish();
+}

@@ -20,12 +20,14 @@ const TAP: &str = "mos-sealed";
 const TAP_QUEUE: u32 = 8192;
 
 /// Settings of the sandbox, below `/proc/sys/net`.
-const SETTINGS: [(&str, &str); 5] = [
+const SETTINGS: [(&str, &str); 6] = [
     // The segments of a tunnel come from local addresses, and without a route.
     ("ipv4/conf/lo/route_localnet", "1"),
     ("ipv4/conf/lo/accept_local", "1"),
     ("ipv4/conf/lo/rp_filter", "0"),
     ("ipv4/conf/all/rp_filter", "0"),
+    // A socket that is closed waits for a peer that is cut off as long as an open one does.
+    ("ipv4/tcp_orphan_retries", "15"),
     // New devices look for no router.
     ("ipv6/conf/default/disable_ipv6", "1"),
 ];

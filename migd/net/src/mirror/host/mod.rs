@@ -34,6 +34,9 @@ pub use table::Place;
 const WAIT_LIMIT: Duration = Duration::from_secs(5);
 const LOOK_EVERY: Duration = Duration::from_micros(200);
 
+/// The longest wait for these peers while other guests run.
+const WAIT_BESIDE_GUESTS: Duration = Duration::from_millis(300);
+
 /// The way home, and what the pump needs of the host shepherd.
 pub trait Home: Carrier {
     /// See [`homefs::HostView::suspend_write_behind`].
@@ -225,12 +228,23 @@ impl Mirrors {
     /// Like [`Mirrors::catch_up`], after a guest has ended. Home gets all of the mirrors that this has closed.
     pub fn send_closes(&self) {
         if !self.is_empty() {
-            while self.0.change_and_send(Table::part_closed).is_some_and(|since| since.elapsed() < WAIT_LIMIT)
-            {
-                std::thread::sleep(LOOK_EVERY);
-            }
+            // The pump goes on with a path that takes longer.
+            let begun = Instant::now();
+            let _ = await_until(|| {
+                self.0.change_and_send(Table::settle_closed_paths) || begun.elapsed() > WAIT_BESIDE_GUESTS
+            });
             self.0.change_and_send(Table::close_all_closed);
         }
+    }
+
+    /// Like [`Mirrors::send_closes`], after the last guest has ended. The peer of a direct path may be cut off for as long as its
+    /// patience lasts, and is to get the guest's last bytes then.
+    pub fn send_last_closes(&self) {
+        let begun = Instant::now();
+        while !self.0.change_and_send(Table::settle_closed_paths) {
+            std::thread::sleep((begun.elapsed() / 8).clamp(LOOK_EVERY, WAIT_BESIDE_GUESTS));
+        }
+        self.send_closes();
     }
 
     /// Makes the real sockets complete: the guests are frozen. `copy` gives a descriptor of the mirror that has an inode number, or
@@ -247,7 +261,7 @@ impl Mirrors {
 
     /// Ends all waits for home, which is lost.
     pub fn give_up(&self) {
-        self.0.change(|table| table.accepting.clear());
+        self.0.change(Table::give_up);
     }
 
     /// Forgets all mirrors: the guests have left.

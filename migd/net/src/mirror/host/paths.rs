@@ -18,6 +18,8 @@ pub struct Paths {
     pub are_suspended: bool,
     /// A guest uses locks. A message on a path could overtake the end of one.
     pub are_forbidden: bool,
+    /// No peer will answer any more.
+    pub is_home_lost: bool,
 }
 
 impl Paths {

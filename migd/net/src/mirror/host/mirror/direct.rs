@@ -108,11 +108,6 @@ impl Mirror {
         self.path.is_some() && self.far_end.is_none()
     }
 
-    /// The time at which the host has begun to part.
-    pub fn parts_since(&self) -> Option<Instant> {
-        self.path.as_ref().filter(|path| matches!(path.stage, Stage::Parting { .. })).map(|path| path.since)
-    }
-
     /// Whether both directions are open, and have carried nothing but plain bytes.
     fn is_plain(&self) -> bool {
         self.attempt == Attempt::Made

@@ -217,9 +217,9 @@ impl Mirror {
         is_readable && !has_ended && (sent < confirmed + MOST_AHEAD || self.reset == PeersEnd::Due)
     }
 
-    /// Whether the guest may have closed the mirror without home knowing all. Bytes may wait for room there, or to be sent again.
+    /// Whether the guest may have closed the mirror without home knowing all. Bytes may wait for room there.
     pub fn may_hold_last_bytes(&self) -> bool {
-        self.outbound.is_readable && !self.may_read() || self.may_be_closed() || self.positions.were_paired
+        self.outbound.is_readable && !self.may_read() || self.may_be_closed()
     }
 
     /// Passes on the next bytes that the guest has written, or their end. Returns their number.
@@ -369,6 +369,25 @@ impl Mirror {
         }
     }
 
+    /// Passes on all that the far end has, whatever room home has.
+    fn read_all(&mut self, id: Id, room: &mut [u8], outbox: &mut Vec<ToHome>) -> Result<(), Errno> {
+        let wanted = (libc::POLLIN | libc::POLLPRI | libc::POLLRDHUP) as u16;
+        if let Some(events @ 1..) = self.far_end().map(|far_end| events_now(far_end, wanted)).transpose()? {
+            self.note(EpollFlags::from_bits_truncate(events.into()));
+            while self.outbound.is_readable && self.read(id, room, outbox) > 0 {}
+        }
+        Ok(())
+    }
+
+    /// Whether a mirror that was paired may have bytes left to send again. Passes on those that have come.
+    pub fn owes_bytes(&mut self, id: Id, room: &mut [u8], outbox: &mut Vec<ToHome>) -> bool {
+        self.read_all(id, room, outbox).is_ok() && !self.may_be_closed()
+    }
+
+    pub fn was_paired(&self) -> bool {
+        self.positions.were_paired
+    }
+
     /// Passes on all that a guest has written, whatever room home has. `mirror`: a descriptor of the frozen guest's socket, or `None` if
     /// it is closed.
     pub fn flush(
@@ -385,13 +404,8 @@ impl Mirror {
                 Some(mirror) => socket::queued(mirror, true)? == 0 || tcp_state(mirror) == state::CLOSE,
                 None => false,
             };
-            let Some(far_end) = self.far_end() else { return Ok(()) };
-            let events = events_now(far_end, (libc::POLLIN | libc::POLLPRI | libc::POLLRDHUP) as u16)?;
-            if events != 0 {
-                self.note(EpollFlags::from_bits_truncate(events.into()));
-                while self.outbound.is_readable && self.read(id, room, outbox) > 0 {}
-            }
-            if has_sent_all {
+            self.read_all(id, room, outbox)?;
+            if has_sent_all || self.far_end.is_none() {
                 return Ok(());
             }
             if begun.elapsed() > FLUSH_LIMIT {

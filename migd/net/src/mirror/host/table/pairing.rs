@@ -71,13 +71,24 @@ impl Table {
             && self.mirrors.values().all(|mirror| mirror.is_behind_home(|| copy(mirror.inode)?.ok()))
     }
 
-    /// Ends the direct paths of the mirrors that no guest has. Returns the last time at which one has begun to part that is not done.
-    pub fn part_closed(&mut self) -> Option<Instant> {
-        let (network, mut ids) = (self.network.clone()?, self.paths.ids());
-        ids.retain(|&id| {
-            self.mirrors.get_mut(&id).is_some_and(|mirror| !mirror.look_at(id, &network, &mut self.outbox))
-        });
-        ids.iter().for_each(|&id| self.on_path(id, Mirror::part));
-        ids.iter().filter_map(|id| self.mirrors.get(id)?.parts_since()).max()
+    /// Ends the direct paths of the mirrors that no guest has. `true`: home has got all of their bytes, or is lost.
+    pub fn settle_closed_paths(&mut self) -> bool {
+        let Some(network) = self.network.clone().filter(|_| !self.paths.is_home_lost) else { return true };
+        let paired = self.mirrors.iter_mut().filter(|(_, mirror)| mirror.was_paired());
+        let closed = paired
+            .filter_map(|(&id, mirror)| (!mirror.look_at(id, &network, &mut self.outbox)).then_some(id));
+        let mut are_settled = true;
+        for id in Vec::from_iter(closed) {
+            self.on_path(id, Mirror::part);
+            let mirror = self.mirrors.get_mut(&id);
+            are_settled &=
+                mirror.is_none_or(|mirror| !mirror.owes_bytes(id, &mut self.room, &mut self.outbox));
+        }
+        are_settled
+    }
+
+    pub fn give_up(&mut self) {
+        self.accepting.clear();
+        self.paths.is_home_lost = true;
     }
 }
