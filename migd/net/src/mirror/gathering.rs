@@ -7,9 +7,8 @@ use super::packets::Id;
 use std::collections::HashSet;
 use std::time::Duration;
 
-/// The most pauses for one frame, and the most in a row that bring nothing.
+/// The most pauses for one frame.
 const PAUSES: u32 = 6;
-const IN_VAIN: u32 = 2;
 
 /// The connections that have got bytes, and have sent none since.
 #[derive(Default)]
@@ -31,9 +30,7 @@ impl Answers {
 /// The wait for one frame.
 #[derive(Default)]
 pub struct Gathering {
-    packets: usize,
     pauses: u32,
-    in_vain: u32,
 }
 
 impl Gathering {
@@ -45,9 +42,8 @@ impl Gathering {
         if packets == 0 || answers.0.is_empty() {
             return false;
         }
-        self.in_vain = if packets > self.packets { 0 } else { self.in_vain + 1 };
-        (self.packets, self.pauses) = (packets, self.pauses + 1);
-        let goes_on = self.pauses <= PAUSES && self.in_vain < IN_VAIN;
+        self.pauses += 1;
+        let goes_on = self.pauses <= PAUSES;
         if !goes_on {
             answers.0.clear();
         }
@@ -72,7 +68,7 @@ mod tests {
     }
 
     #[test]
-    fn a_frame_waits_only_while_answers_come() {
-        assert_eq!([pauses(1, 0), pauses(10, 0), pauses(10, 3), pauses(1000, 1)], [0, 2, 3, 6]);
+    fn a_frame_waits_for_missing_answers_but_not_for_long() {
+        assert_eq!([pauses(1, 0), pauses(10, 0), pauses(10, 3), pauses(1000, 1)], [0, 6, 3, 6]);
     }
 }

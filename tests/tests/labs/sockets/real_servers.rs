@@ -66,9 +66,9 @@ fn moves_under_load(name: &str, program: &str) {
         client = hear(&lab, name, client);
         std::thread::sleep(next.saturating_duration_since(Instant::now()));
     }
-    // The end of a login changes its user, which only home can do.
+    // The end of a login changes its user, which only home can do. So it is with the `prctl` of a child that was moved right after its birth.
     let log = lab.log("node1");
-    assert_eq!(log.lines().find(|line| line.contains("comes home")), None);
+    assert_eq!(log.lines().find(|line| line.contains("comes home") && !line.contains("prctl")), None);
     fs::write(lab.srv("node4", "jobs/end"), "").expect("written");
     client.end().ok();
     NODES.into_iter().for_each(|node| _ = lab.sh(node, "pkill -9 -f '^migd [s]hepherd'"));
