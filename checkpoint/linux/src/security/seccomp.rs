@@ -4,7 +4,7 @@
 //! without an answer. Then the call is repeated, or not (`seccomp_do_user_notification`, kernel/seccomp.c).
 
 use nix::errno::Errno;
-use std::os::fd::{AsRawFd, BorrowedFd};
+use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
 
 /// `SECCOMP_SET_MODE_FILTER`.
 pub const SET_MODE_FILTER: u64 = 1;
@@ -142,14 +142,13 @@ pub fn answer_with_file(
     file: BorrowedFd<'_>,
     cloexec: bool,
 ) -> Result<(), Errno> {
-    let request = libc::seccomp_notif_addfd {
-        id,
-        flags: libc::SECCOMP_ADDFD_FLAG_SEND as u32,
-        srcfd: file.as_raw_fd() as u32,
-        newfd: 0,
-        newfd_flags: if cloexec { libc::O_CLOEXEC as u32 } else { 0 },
-    };
-    add_file(listener, request)
+    add_file(listener, id, file, (libc::SECCOMP_ADDFD_FLAG_SEND, 0), cloexec).map(drop)
+}
+
+/// Gives a waiting call's thread a new descriptor of `file`, and returns its number. The call still waits, so the thread's
+/// close is the file's last.
+pub fn hand_over(listener: BorrowedFd<'_>, id: u64, file: OwnedFd, cloexec: bool) -> Result<i32, Errno> {
+    add_file(listener, id, file.as_fd(), (0, 0), cloexec)
 }
 
 /// Puts `file` in the place of the descriptor `fd` of a waiting call's thread, as dup3(2) would. The call still waits.
@@ -160,25 +159,30 @@ pub fn replace_file(
     fd: u32,
     cloexec: bool,
 ) -> Result<(), Errno> {
-    let (flags, srcfd) = (libc::SECCOMP_ADDFD_FLAG_SETFD as u32, file.as_raw_fd() as u32);
-    let newfd_flags = if cloexec { libc::O_CLOEXEC as u32 } else { 0 };
-    add_file(listener, libc::seccomp_notif_addfd { id, flags, srcfd, newfd: fd, newfd_flags })
+    add_file(listener, id, file, (libc::SECCOMP_ADDFD_FLAG_SETFD, fd), cloexec).map(drop)
 }
 
 /// Makes sure that a waiting call gets its answer. Before Linux 6.18, a signal or a tracer's stop that crosses the answer has
 /// the kernel drop it and repeat the call (`should_sleep_killable`, kernel/seccomp.c). A thread that has been woken once sleeps
 /// on in a way that only a kill ends, so it is woken for a descriptor that it cannot take.
 pub fn deepen_sleep(listener: BorrowedFd<'_>, id: u64) {
-    let (flags, srcfd) = (libc::SECCOMP_ADDFD_FLAG_SETFD as u32, listener.as_raw_fd() as u32);
     // No limit of descriptors allows this number.
-    let request = libc::seccomp_notif_addfd { id, flags, srcfd, newfd: i32::MAX as u32, newfd_flags: 0 };
-    while add_file(listener, request) == Err(Errno::EINTR) {}
+    while replace_file(listener, id, listener, i32::MAX as u32, false) == Err(Errno::EINTR) {}
 }
 
-fn add_file(listener: BorrowedFd<'_>, request: libc::seccomp_notif_addfd) -> Result<(), Errno> {
+fn add_file(
+    listener: BorrowedFd<'_>,
+    id: u64,
+    file: BorrowedFd<'_>,
+    (flags, newfd): (libc::c_ulong, u32),
+    cloexec: bool,
+) -> Result<i32, Errno> {
     const IOCTL_ADDFD: libc::c_ulong = 0x4018_2103;
+    let (flags, srcfd) = (flags as u32, file.as_raw_fd() as u32);
+    let newfd_flags = if cloexec { libc::O_CLOEXEC as u32 } else { 0 };
+    let request = libc::seccomp_notif_addfd { id, flags, srcfd, newfd, newfd_flags };
     // SAFETY: the request reads a `struct seccomp_notif_addfd`, which outlives the call.
-    Errno::result(unsafe { libc::ioctl(listener.as_raw_fd(), IOCTL_ADDFD, &raw const request) }).map(drop)
+    Errno::result(unsafe { libc::ioctl(listener.as_raw_fd(), IOCTL_ADDFD, &raw const request) })
 }
 
 /// Whether a call still waits. Only then does memory that was read before belong to this call.

@@ -8,13 +8,16 @@ def failed(family, ip):
         for order in 1, -1:
             one, other = connected(family, ip)[::order]; other.send(unread); one.send(b"x"); other.close(); yield one
             one, other = connected(family, ip)[::order]; other.send(unread); other.close(); one.send(b"x"); yield one
-def made(): all = [*failed(socket.AF_INET, "127.0.0.1"), *failed(socket.AF_INET6, "::1")]; time.sleep(0.1); return all
+def with_error(one): import select; events = select.poll(); events.register(one, 0); events.poll(); return one
+def made(): return [*map(with_error, [*failed(socket.AF_INET, "127.0.0.1"), *failed(socket.AF_INET6, "::1")])]
 def told(one):
     error = one.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR)
     assert error
     with one: return error, one.recv(99) if one.type == socket.SOCK_STREAM else one.getpeername()
+wanted = list(map(told, made()))
 wait("0")
-wanted, sockets = list(map(told, made())), made()
+for _ in range(10): assert list(map(told, made())) == wanted
+sockets = made()
 wait("1")
 wait("2")
 got = list(map(told, sockets))

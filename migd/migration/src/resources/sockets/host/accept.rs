@@ -35,13 +35,8 @@ pub fn accept(calls: &Supervision, call: &Call, socket: OwnedFd, mirrors: &Mirro
         let blocks = || fcntl(copy, FcntlArg::F_GETFL).is_ok_and(|own| own & libc::O_NONBLOCK == 0);
         match accepted {
             Ok(accepted) => {
-                // The caller may close the listener next, and take its address again.
-                drop(socket);
-                if let Err(errno) = give(calls, call, accepted, flags) {
-                    return pinned.end(Answer::Error(errno));
-                }
-                pinned.has_ended();
-                return Outcome::Answered;
+                return pinned
+                    .end(give(calls, call, accepted, flags).map_or_else(Answer::Error, Answer::Value));
             }
             Err(Errno::EAGAIN) if blocks() => drop(pinned),
             Err(errno) => return pinned.end(Answer::Error(errno)),
@@ -58,19 +53,15 @@ fn has_free_descriptor(tid: i32) -> bool {
     table < limit || (proc::fds(tid).into_iter().filter(|&fd| (fd as u64) < limit).count() as u64) < limit
 }
 
-/// Ends the call with a connection.
-fn give(calls: &Supervision, call: &Call, (accepted, peer): Accepted, flags: i32) -> Result<(), Errno> {
+/// Gives the caller a connection, and returns its descriptor.
+fn give(calls: &Supervision, call: &Call, (accepted, peer): Accepted, flags: i32) -> Result<i64, Errno> {
     fcntl(&accepted, FcntlArg::F_SETFL(OFlag::from_bits_retain(flags & libc::SOCK_NONBLOCK)))?;
     if call.args[1] != 0 {
         give_address(call, call.args[1], call.args[2], &peer)?;
     }
     calls.secure_answer(call);
-    seccomp::answer_with_file(
-        calls.listener.as_fd(),
-        call.id,
-        accepted.as_fd(),
-        flags & libc::SOCK_CLOEXEC != 0,
-    )
+    seccomp::hand_over(calls.listener.as_fd(), call.id, accepted, flags & libc::SOCK_CLOEXEC != 0)
+        .map(i64::from)
 }
 
 /// Waits until the call is worth another attempt. An error: a signal, the socket's time-out or its shutdown has ended the call.
