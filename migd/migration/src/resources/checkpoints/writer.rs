@@ -7,7 +7,7 @@ use crate::job::Event;
 use crate::job::host_link::HostLink;
 use crate::watcher::{Marked, Watcher};
 use checkpoint::inspect::marks::open_quietly;
-use checkpoint::inspect::tree::descendants;
+use checkpoint::inspect::tree::{descendants, lives};
 use checkpoint::series::Chain;
 use checkpoint::series::journal::Secret;
 use checkpoint::series::store::{self, Checkpoint, Draft, Manifest};
@@ -164,8 +164,12 @@ fn write(task: Task, journal: String) -> Result<Written, String> {
     let _ = (marking.is_some() && !is_away).then(mark);
     // Without the watcher, the manifest names a journal that is missing.
     let missing = || Marked { journal: Secret::default().name(0), ..Marked::default() };
-    let Marked { journal: home_journal, input, written } =
-        with_capabilities(|| watcher.marked(pid)).unwrap_or_else(|_| missing());
+    let Marked { journal: home_journal, input, written } = match with_capabilities(|| watcher.marked(pid)) {
+        Ok(marked) => marked,
+        // The watcher forgets a job at its end. No restore could use this checkpoint, which would push out one that it can.
+        Err(_) if !lives(pid) => return Err("it has ended".into()),
+        Err(_) => missing(),
+    };
     sync(&written);
     if let Some(marking) = marking {
         marking.home_files()?.append_to(&mut out).map_err(|error| unwritable(io::Error::other(error)))?;
