@@ -333,7 +333,11 @@ fn take_mirror(file: &OpenFile, number: RawFd, setup: &Setup) -> Result<OwnedFd>
 /// Opens a file that stays open at home.
 fn open_foreign(file: &OpenFile, handle: u64, sources: Sources<'_>) -> Result<OwnedFd> {
     let setup = sources.setup;
-    let by_name = if sources.with_names { open_by_name(file, handle, setup) } else { None };
+    let by_name = if sources.with_names || slave_name(file).is_some() {
+        open_by_name(file, handle, setup)
+    } else {
+        None
+    };
     let opened = match by_name {
         Some(opened) => opened,
         None => open(&homefs::token_path(&setup.token, handle), flags_of(file), Mode::empty())?,
@@ -346,6 +350,14 @@ fn open_foreign(file: &OpenFile, handle: u64, sources: Sources<'_>) -> Result<Ow
         forget_name(&opened);
     }
     at_position(opened, file)
+}
+
+/// The name of a pseudo-terminal's slave, if the file is one.
+pub fn slave_name(file: &OpenFile) -> Option<&Path> {
+    // In an image from a host, it has the type of a regular file.
+    let number = file.link.strip_prefix(b"/dev/pts/")?;
+    (!number.is_empty() && number.iter().all(u8::is_ascii_digit))
+        .then(|| Path::new(OsStr::from_bytes(&file.link)))
 }
 
 /// Opens a file of a shared folder. This process has root's capabilities, so it opens nothing before it knows that the name still leads there.
@@ -380,7 +392,9 @@ fn at_position(opened: OwnedFd, file: &OpenFile) -> Result<OwnedFd> {
 fn open_by_name(file: &OpenFile, handle: u64, setup: &Setup) -> Option<OwnedFd> {
     let is_named = match file.stat.2 & libc::S_IFMT {
         libc::S_IFREG => file.link.starts_with(b"/") && !file.link.ends_with(b" (deleted)"),
-        libc::S_IFCHR => setup.terminal.as_ref().is_some_and(|(path, _)| *path == file.link),
+        libc::S_IFCHR => {
+            slave_name(file).is_some() || setup.terminal.as_ref().is_some_and(|(path, _)| *path == file.link)
+        }
         _ => false,
     };
     let flags = flags_of(file);

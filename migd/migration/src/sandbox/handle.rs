@@ -16,6 +16,7 @@ use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::os::unix::net::UnixStream;
 use std::os::unix::process::CommandExt;
 use std::path::Path;
+use std::path::PathBuf;
 use std::process::{Child, Stdio};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -266,6 +267,11 @@ impl Sandbox {
     /// Gives the sandbox the names that home has by now.
     pub fn rename(&mut self, host: Vec<u8>, domain: Vec<u8>) -> Result<(), SandboxError> {
         self.command(&Command::Rename { host, domain })
+    }
+
+    /// Gives pseudo-terminals beside the controlling one their names in `/dev`, in the place of those of earlier guests.
+    pub fn name_terminals(&mut self, terminals: Vec<(PathBuf, u64)>) -> Result<(), SandboxError> {
+        self.command(&Command::Terminals(terminals))
     }
 
     /// Gives the sandbox numbers that home has reserved.

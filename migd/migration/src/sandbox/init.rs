@@ -252,6 +252,11 @@ impl<'a> Init<'a> {
                     tracing::warn!("the guests see an old name of their home: {error:#}");
                 }
             }
+            Command::Terminals(terminals) => {
+                if let Err(error) = mounts::name_terminals(&self.setup, &terminals) {
+                    tracing::warn!("the guests see other names of their terminals: {error:#}");
+                }
+            }
             Command::Hide { pid } => {
                 if let Err(error) = mounts::hide(pid) {
                     tracing::debug!("the guests see who keeps their memory: {error:#}");

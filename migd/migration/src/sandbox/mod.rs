@@ -50,6 +50,7 @@ mod write_back;
 
 pub use expected::{OTHER_RELATIONS, most_descriptors, orders_at};
 pub use family::join_groups;
+pub use files::slave_name;
 pub use files::to_open as files_to_open;
 pub use handle::{Sandbox, SandboxError};
 pub use init::main;

@@ -5,7 +5,7 @@
 //! FUSE requests as that namespace does (`fuse_conn_init`, fs/fuse/inode.c), and the shepherd has to know
 //! them. The rest is done by the sandbox's PID 1, as `/proc` belongs to its PID namespace.
 //!
-//! A guest has the few devices that are the same everywhere, its terminal, and home's `/dev/ptmx`.
+//! A guest has the few devices that are the same everywhere, its terminals, and home's `/dev/ptmx`.
 
 use super::numbering::Numbering;
 use anyhow::{Context, Result};
@@ -243,6 +243,29 @@ fn bind_terminal(stage: &Stage, path: &[u8], source: &Path) -> Result<()> {
         }
         fs::File::create(&place).with_context(|| format!("cannot make {}", place.display()))?;
         bind(&source, &place)?;
+    }
+    Ok(())
+}
+
+/// Puts further pseudo-terminals of home's into `/dev/pts`, and takes earlier ones out. Called by PID 1 in home's tree.
+pub fn name_terminals(setup: &Setup, terminals: &[(PathBuf, u64)]) -> Result<()> {
+    let is_further =
+        |path: &Path| setup.terminal.as_ref().is_none_or(|(own, _)| own != path.as_os_str().as_bytes());
+    for earlier in fs::read_dir("/dev/pts")
+        .into_iter()
+        .flatten()
+        .flatten()
+        .map(|entry| entry.path())
+        .filter(|path| is_further(path))
+    {
+        let _ = umount2(&earlier, MntFlags::MNT_DETACH);
+        fs::remove_file(&earlier).with_context(|| format!("cannot remove {}", earlier.display()))?;
+    }
+    for (path, handle) in terminals.iter().filter(|(path, _)| is_further(path)) {
+        fs::create_dir_all("/dev/pts")
+            .and_then(|()| File::create(path))
+            .with_context(|| format!("cannot make {}", path.display()))?;
+        bind(&homefs::token_path(&setup.token, *handle), path)?;
     }
     Ok(())
 }

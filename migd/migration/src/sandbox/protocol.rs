@@ -84,6 +84,8 @@ pub enum Command {
         /// NIS domain name.
         domain: Vec<u8>,
     },
+    /// The further pseudo-terminals of the next guests, each with its name at home and one of its handles.
+    Terminals(Vec<(PathBuf, u64)>),
     /// Hide this process in `/proc`.
     Hide {
         /// The process' PID in the sandbox.

@@ -14,18 +14,20 @@ if shell == 0:
     os.execve("/bin/bash", ["bash", "--norc", "--noediting"], {"PS1": "", "PATH": "/usr/bin:/bin"})
 
 
-def ask(keys: str, answer: str) -> None:
+def ask(keys: str, answer: str) -> bytes:
     os.write(master, keys.encode())
     seen = b""
     while not re.search(answer.encode(), seen):
         seen += os.read(master, 4096)
+    return seen
 
 
-ask("echo $((6 * 7))\n", "42")
+name = re.findall(rb"/dev/pts/\d+", ask("tty; echo $((6 * 7))\n", "42\r"))[0].decode()
 for step in range(int(sys.argv[1])):
     wait(step)
     fcntl.ioctl(master, termios.TIOCSWINSZ, struct.pack("4H", 30 + step, 100, 0, 0))
     ask("stty size\n", f"{30 + step} 100")
+    ask("echo name $(tty) $(readlink /proc/self/fd/0)\n", f"name {name} {name}\r")
     ask("sh -c 'echo $((8 * 9)); exec sleep 600'\n", "72")
     ask("\x03", r"\^C")
     ask("echo status $?\n", "status 130")

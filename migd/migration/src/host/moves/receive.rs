@@ -342,6 +342,7 @@ fn rebuild(host: &mut Host, epoch: u64) -> anyhow::Result<Vec<Built>> {
     let objects = receive_objects(&mut stream, &incoming.memory.pages.inbound.intake, &mut objects::give)
         .context("receiving what they share")?;
     host.origin.objects = Known::of(&objects).context("looking at what they share")?;
+    host.shared.resources.system.name_terminals(sandbox, &images).context("naming its terminals")?;
     let mirrors = host.shared.resources.sockets.make_mirrors(&mut images)?;
     let given = objects.files().map(|(image, file)| (image.key, file.as_fd()));
     let given: Vec<(ObjectKey, BorrowedFd<'_>)> =

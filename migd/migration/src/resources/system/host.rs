@@ -5,16 +5,21 @@ use super::affinity::Affinities;
 use super::messages::{OtherTerminals, Question};
 use super::urings;
 use crate::resources::interface::HostSide;
+use crate::sandbox::slave_name;
+use crate::sandbox::{Sandbox, SandboxError};
 use crate::stay::Stay;
 use crate::syscalls::hooks::SupervisorHooks;
 use crate::syscalls::policy::{Rule, What};
 use crate::syscalls::{Handler, Outcome, Supervision, Verdict};
 use anyhow::Context;
+use checkpoint::image::FileKind;
 use checkpoint::image::ProcessImage;
 use checkpoint::image::cpu::CpuImage;
 use checkpoint::restore::has_protection_keys;
 use linux::seccomp::Call;
 use parking_lot::Mutex;
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::PathBuf;
 use std::sync::OnceLock;
 use wire::parcel::Parcel;
 
@@ -24,8 +29,27 @@ pub struct OnHost {
     pub adaptation: Mutex<Adaptation>,
     affinities: Affinities,
     pub other_terminals: Mutex<OtherTerminals>,
+    /// The pseudo-terminals whose slaves the guests have brought along.
+    pub slaves: Mutex<BTreeSet<PathBuf>>,
     /// Is set once the sandbox has the file system of [`super::start_times`].
     pub serves_start_times: OnceLock<()>,
+}
+
+impl OnHost {
+    /// Has ttyname(3) find the terminals that processes bring along.
+    pub fn name_terminals(&self, sandbox: &mut Sandbox, images: &[ProcessImage]) -> Result<(), SandboxError> {
+        let handles = images.iter().flat_map(|image| &image.files.files).filter_map(|file| match file.kind {
+            FileKind::Foreign { handle } => Some((slave_name(file)?.to_path_buf(), handle)),
+            _ => None,
+        });
+        let handles: BTreeMap<PathBuf, u64> = handles.collect();
+        let earlier = std::mem::replace(&mut *self.slaves.lock(), handles.keys().cloned().collect());
+        if earlier.is_empty() && handles.is_empty() {
+            Ok(())
+        } else {
+            sandbox.name_terminals(handles.into_iter().collect())
+        }
+    }
 }
 
 impl HostSide for OnHost {

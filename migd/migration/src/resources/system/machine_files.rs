@@ -159,6 +159,12 @@ impl OnHost {
         (!is_provided.unwrap_or(false) && !holds_its_parent(process)).then(|| format!("home's {path}"))
     }
 
+    /// Whether a path names another terminal than `/dev/tty`. The calling thread sees the sandbox's mounts.
+    fn is_further_terminal(&self, path: &Path) -> bool {
+        let inode = |path: &Path| linux::file_identity::of(path).ok().map(|found| found.ino);
+        self.slaves.lock().contains(path) && inode(path) != inode(Path::new("/dev/tty"))
+    }
+
     /// Makes the sandbox answer a call of the process `caller` rightly. `false`: it cannot. The calling thread sees the
     /// sandbox's mounts.
     fn provide(&self, stay: &Stay, caller: i32, call: &PathCall) -> io::Result<bool> {
@@ -175,6 +181,13 @@ impl OnHost {
             }
             Goal::Memory => return Ok(self.adaptation.lock().home.only_tracers_force == only_tracers_force()),
             Goal::IdMap => return Ok(!self.adaptation.lock().home.has_own_users),
+            // The handle behind such a name may have ended, and an open can give a session its terminal.
+            Goal::Device
+                if !matches!(call.purpose, Purpose::Look | Purpose::Measure)
+                    && self.is_further_terminal(&path) =>
+            {
+                return Ok(false);
+            }
             Goal::Device => {
                 let is_wanted = || call.purpose == Purpose::Make || is_there(&at_home(&names_of(&path)));
                 return Ok(is_there(&path) || !is_wanted());
