@@ -8,9 +8,9 @@ use std::os::unix::fs::OpenOptionsExt;
 
 /// Makes an Ethernet device in the caller's network namespace, which ends with the file. Reads do not wait.
 ///
-/// `with_offloads`: a frame begins with a `struct virtio_net_hdr`, and may be a TCP segment of 64 KiB without a checksum. Another such device
+/// A frame begins with a `struct virtio_net_hdr`, and may be a TCP segment of 64 KiB without a checksum. Another such device
 /// takes it as it is.
-pub fn make(name: &str, with_offloads: bool) -> io::Result<File> {
+pub fn make(name: &str) -> io::Result<File> {
     const OFFLOADS: libc::c_uint = libc::TUN_F_CSUM | libc::TUN_F_TSO4 | libc::TUN_F_TSO6;
     if name.len() >= libc::IFNAMSIZ {
         return Err(Errno::ENAMETOOLONG.into());
@@ -19,13 +19,12 @@ pub fn make(name: &str, with_offloads: bool) -> io::Result<File> {
     // SAFETY: `ifreq` is plain data for which all zero is valid.
     let mut request: libc::ifreq = unsafe { std::mem::zeroed() };
     request.ifr_name.iter_mut().zip(name.bytes()).for_each(|(place, byte)| *place = byte as libc::c_char);
-    let (header, offloads) = if with_offloads { (libc::IFF_VNET_HDR, OFFLOADS) } else { (0, 0) };
-    request.ifr_ifru.ifru_flags = (libc::IFF_TAP | libc::IFF_NO_PI | header) as libc::c_short;
+    request.ifr_ifru.ifru_flags = (libc::IFF_TAP | libc::IFF_NO_PI | libc::IFF_VNET_HDR) as libc::c_short;
     // SAFETY: the request is a whole `ifreq` that outlives the call.
     Errno::result(unsafe { libc::ioctl(file.as_raw_fd(), libc::TUNSETIFF, &raw mut request) })?;
     // SAFETY: this request takes a number.
     Errno::result(unsafe {
-        libc::ioctl(file.as_raw_fd(), libc::TUNSETOFFLOAD, libc::c_ulong::from(offloads))
+        libc::ioctl(file.as_raw_fd(), libc::TUNSETOFFLOAD, libc::c_ulong::from(OFFLOADS))
     })?;
     Ok(file)
 }

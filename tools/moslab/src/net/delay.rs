@@ -51,7 +51,7 @@ impl DelayLine {
 
     /// Makes a link with ends of these names. It ends when either of them is removed.
     pub fn add(&self, node_end: &str, port: &str) -> Result<()> {
-        let make = |name| tap::make(name, true).map(Arc::new).context("--round-trip needs /dev/net/tun");
+        let make = |name| tap::make(name).map(Arc::new).context("--round-trip needs /dev/net/tun");
         let (node, port) = (make(node_end)?, make(port)?);
         self.0.send(Lane { from: node.clone(), to: port.clone(), is_slow: true })?;
         Ok(self.0.send(Lane { from: port, to: node, is_slow: false })?)

@@ -1,9 +1,12 @@
-//! The datagrams of an encrypted lane: ChaCha20-Poly1305, with a random key for each direction of each pairing.
+//! The messages of an encrypted lane: ChaCha20-Poly1305, with a random key for each direction of each pairing.
+//!
+//! A message is a probe, or a frame with up to 64 KiB of a stream. It is sealed as a whole, with a tag of 16 bytes, and cut into datagrams:
 //!
 //! ```text
 //! 0..12   the label of the receiver's lane
-//! 12..20  the number of the datagram, which is the nonce
-//! 20..    the contents, and a tag of 16 bytes
+//! 12..20  the number of the message, which is the nonce
+//! 20      the number of datagrams that follow this one
+//! 21..    a piece of the message
 //! ```
 
 use aws_lc_rs::aead::{Aad, CHACHA20_POLY1305, LessSafeKey, Nonce, UnboundKey};
@@ -11,11 +14,17 @@ use linux::bpf::redirect::Label;
 
 pub type Key = [u8; 32];
 
+/// The length of each datagram but a message's last. It fills a packet of 1,500 bytes with IPv6.
+pub const DATAGRAM: usize = 1452;
+const HEADER: usize = size_of::<Label>() + 9;
+
 /// One direction of a lane, on either side.
 pub struct Cipher {
     key: LessSafeKey,
-    /// The number of the last datagram.
+    /// The number of the last whole message.
     last: u64,
+    /// The number of the message that is coming in, its pieces so far, and how many are missing.
+    coming: (u64, Vec<u8>, u8),
 }
 
 fn nonce(number: u64) -> Nonce {
@@ -27,23 +36,39 @@ fn nonce(number: u64) -> Nonce {
 impl Cipher {
     pub fn new(key: &Key) -> Cipher {
         let key = UnboundKey::new(&CHACHA20_POLY1305, key).expect("the key has the algorithm's length");
-        Cipher { key: LessSafeKey::new(key), last: 0 }
+        Cipher { key: LessSafeKey::new(key), last: 0, coming: Default::default() }
     }
 
-    /// Makes the next datagram.
-    pub fn seal(&mut self, label: &Label, contents: &mut [u8]) -> Option<Vec<u8>> {
+    /// The datagrams of the next message, one behind the other.
+    pub fn seal(&mut self, label: &Label, mut message: Vec<u8>) -> Option<Vec<u8>> {
         self.last += 1;
-        let tag = self.key.seal_in_place_separate_tag(nonce(self.last), Aad::empty(), contents).ok()?;
-        Some([&label[..], &self.last.to_be_bytes(), contents, tag.as_ref()].concat())
+        self.key.seal_in_place_append_tag(nonce(self.last), Aad::empty(), &mut message).ok()?;
+        let pieces = message.chunks(DATAGRAM - HEADER);
+        let (mut datagrams, count) =
+            (Vec::with_capacity(message.len() + pieces.len() * HEADER), u8::try_from(pieces.len()).ok()?);
+        for (piece, following) in pieces.zip((0..count).rev()) {
+            [&label[..], &self.last.to_be_bytes(), &[following], piece]
+                .into_iter()
+                .for_each(|part| datagrams.extend_from_slice(part));
+        }
+        Some(datagrams)
     }
 
-    /// The contents of a datagram. `None`: it is forged, or not newer than all before it. TCP takes that for a loss.
-    pub fn open<'a>(&mut self, datagram: &'a mut [u8]) -> Option<&'a [u8]> {
-        let (number, sealed) = datagram.get_mut(size_of::<Label>()..)?.split_first_chunk_mut()?;
-        let number = Some(u64::from_be_bytes(*number)).filter(|&number| number > self.last)?;
-        let contents = self.key.open_in_place(nonce(number), Aad::empty(), sealed).ok()?;
+    /// Takes a datagram, and returns the message that it completes. A message is dropped if it is forged, lacks a piece, or is not newer
+    /// than all before it. TCP takes that for a loss.
+    pub fn open(&mut self, datagram: &[u8]) -> Option<&[u8]> {
+        let (number, rest) = datagram.get(size_of::<Label>()..)?.split_first_chunk()?;
+        let (number, (&following, piece)) = (u64::from_be_bytes(*number), rest.split_first()?);
+        let (coming, message, missing) = &mut self.coming;
+        if number != *coming || missing.checked_sub(1) != Some(following) {
+            message.clear();
+        }
+        (*coming, *missing) = (number, following);
+        message.extend_from_slice(piece);
+        (following == 0 && number > self.last).then_some(())?;
+        let message = self.key.open_in_place(nonce(number), Aad::empty(), message).ok()?;
         self.last = number;
-        Some(contents)
+        Some(message)
     }
 }
 
@@ -54,20 +79,26 @@ mod tests {
     use proptest::prelude::*;
     use proptest::sample::Index;
 
+    fn open_all(receiver: &mut Cipher, datagrams: &[u8]) -> Vec<Vec<u8>> {
+        datagrams.chunks(DATAGRAM).filter_map(|datagram| receiver.open(datagram).map(Vec::from)).collect()
+    }
+
     proptest! {
         #![proptest_config(ProptestConfig { rng_seed: proptest::test_runner::RngSeed::Fixed(89), ..ProptestConfig::default() })]
         #[test]
-        fn a_datagram_opens_once_and_only_unchanged(key: Key, contents in vec(any::<u8>(), 0..1500), at: Index, bit in 0..8u8) {
+        fn a_message_opens_once_and_only_whole_and_unchanged(key: Key, message in vec(any::<u8>(), 0..5000), at: Index, bit in 0..8u8) {
             let (mut sender, mut receiver) = (Cipher::new(&key), Cipher::new(&key));
-            let [first, second] = [0; 2].map(|_| sender.seal(&[7; 12], &mut contents.clone()).expect("sealed"));
-            let mut changed = second.clone();
-            changed[12 + at.index(second.len() - 12)] ^= 1u8 << bit;
-            prop_assert!(receiver.open(&mut changed).is_none());
-            prop_assert!(receiver.open(&mut second.clone()[..at.index(second.len())]).is_none());
-            prop_assert_eq!(receiver.open(&mut second.clone()).map(Vec::from), Some(contents));
-            for mut old in [first, second] {
-                prop_assert!(receiver.open(&mut old).is_none());
+            let [first, second] = [0; 2].map(|_| sender.seal(&[7; 12], message.clone()).expect("sealed"));
+            let (mut changed, at) = (second.clone(), at.index(second.len()));
+            let piece = at - at % DATAGRAM;
+            changed[at.max(piece + HEADER)] ^= 1u8 << bit;
+            let without_piece = [&second[..piece], second.get(piece + DATAGRAM..).unwrap_or_default()].concat();
+            for wrong in [&changed, &second[..at], &without_piece] {
+                prop_assert!(open_all(&mut Cipher::new(&key), wrong).is_empty());
             }
+            prop_assert!(open_all(&mut receiver, &changed).is_empty());
+            prop_assert_eq!(open_all(&mut receiver, &second), [message]);
+            prop_assert!(open_all(&mut receiver, &first).is_empty() && open_all(&mut receiver, &second).is_empty());
         }
     }
 }

@@ -16,9 +16,6 @@ use std::os::fd::{AsRawFd, OwnedFd};
 const VXLAN: &str = "mos-plain";
 const TAP: &str = "mos-sealed";
 
-/// The frames that wait for the pump in the tap. A further one is dropped.
-const TAP_QUEUE: u32 = 8192;
-
 /// Settings of the sandbox, below `/proc/sys/net`.
 const SETTINGS: [(&str, &str); 6] = [
     // The segments of a tunnel come from local addresses, and without a route.
@@ -49,9 +46,9 @@ pub fn prepare(outbound: &OwnedFd) -> io::Result<Rtnetlink> {
 }
 
 /// Makes the device whose frames the pump encrypts, in the caller's network. Returns it with its index.
-pub fn make_tap(sandbox: &Rtnetlink) -> io::Result<(File, u32)> {
-    let (file, device) = (linux::tap::make(TAP, false)?, sandbox.named(TAP)?.index);
-    sandbox.change(Message::SetLink(link(device, vec![LinkAttribute::TxQueueLen(TAP_QUEUE)])))?;
+pub fn make_tap(sandbox: &Rtnetlink, inbound: &OwnedFd) -> io::Result<(File, u32)> {
+    let (file, device) = (linux::tap::make(TAP)?, sandbox.named(TAP)?.index);
+    attach(sandbox, device, TcHandle::MIN_INGRESS, inbound)?;
     sandbox.set_flags(device, LinkFlags::Up, true).map(|()| (file, device))
 }
 

@@ -27,8 +27,8 @@ use linux::bpf::redirect::Label;
 use serde::{Deserialize, Serialize};
 use std::net::SocketAddr;
 
-/// The largest segment of a mirror that may take the path. With the headers of either tunnel, it fills a packet of 1,500 bytes.
-pub const SEGMENT: u16 = 1396;
+/// The largest segment of a mirror that may take the path. With the headers of VXLAN, it fits into a packet of 1,500 bytes.
+pub const SEGMENT: u16 = 1410;
 
 /// The network between the hosts.
 #[derive(Debug, Clone, Copy)]

@@ -1,8 +1,8 @@
 //! The way of a sandbox's segments to other hosts. Each pairing has a *lane* of its own, with a label that only its two hosts know.
 //!
-//! If both hosts trust the network, their kernels send the segments by VXLAN. Otherwise the pumps encrypt each one, and send it by UDP.
+//! If both hosts trust the network, their kernels send the segments by VXLAN. Otherwise the pumps encrypt them, and send them by UDP.
 
-use super::cipher::Cipher;
+use super::cipher::{Cipher, DATAGRAM};
 use super::devices::{self, Vxlan};
 use super::{Entrance, Numbering, SEGMENT, Underlay};
 use crate::mirror::host::Network;
@@ -15,11 +15,12 @@ use linux::{socket, socket_message};
 use netlink_packet_route::RouteNetlinkMessage as Message;
 use netlink_packet_route::neighbour::NeighbourMessage;
 use nix::sys::epoll::EpollFlags;
+use nix::sys::socket::{ControlMessageOwned, MsgFlags, recvmsg};
 use std::collections::HashMap;
 use std::fs::File;
-use std::io;
+use std::io::{self, IoSliceMut};
 use std::net::{IpAddr, SocketAddr, UdpSocket};
-use std::os::fd::{AsFd, OwnedFd};
+use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 use std::sync::Arc;
 use std::time::Instant;
 
@@ -30,18 +31,27 @@ const TAP: u64 = FIRST_KEY + 1;
 const DATAGRAMS: u64 = FIRST_KEY + 2;
 
 /// The most packets that one descriptor passes on in a turn.
-const IN_A_TURN: usize = 256;
+const IN_A_TURN: usize = 32;
 
 /// The longest packet of IP. A probe is as long, so that a network which loses these is not used.
 const PACKET: usize = SEGMENT as usize + 40;
 
-/// Room for a packet with any header.
-const ROOM: usize = 2048;
+/// The length of `struct virtio_net_hdr`, with which a frame of the tap begins.
+const OFFLOADS: usize = 10;
+
+/// Room for a frame of 64 KiB, or for the datagrams that the kernel has joined.
+const ROOM: usize = 66 << 10;
+
+/// The most bytes of datagrams in one send (`UDP_SEGMENT`, udp(7)).
+const AT_ONCE: usize = 44 * DATAGRAM;
 
 /// The size of the buffers for datagrams, which have to outlast a pause of the pump.
 const BUFFER: i32 = 8 << 20;
 
-/// How well a lane is known to work. This is the first byte of a probe, and differs from that of any packet.
+/// The first byte of an encrypted probe. That of a frame has few flags.
+const IS_PROBE: u8 = u8::MAX;
+
+/// How well a lane is known to work. This is the first byte of a probe.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Proof {
     None,
@@ -56,13 +66,23 @@ enum Exit {
     Sealed(Label, SocketAddr, Cipher),
 }
 
+impl Exit {
+    fn send_sealed(&mut self, socket: &UdpSocket, message: Vec<u8>) -> Option<()> {
+        let Exit::Sealed(label, to, cipher) = self else { return None };
+        cipher
+            .seal(label, message)?
+            .chunks(AT_ONCE)
+            .try_for_each(|some| socket.send_to(some, *to).ok().map(drop))
+    }
+}
+
 struct Lane {
     /// The guest's segments, and those for it.
     flows: [Flow; 2],
     label: Label,
     cipher: Cipher,
     exit: Option<(Exit, Rule)>,
-    /// The peer's segments are let in.
+    /// The segments of both directions pass.
     is_open: bool,
     proof: Proof,
     heard: Instant,
@@ -82,6 +102,7 @@ pub struct Tunnel {
     lanes: HashMap<Id, Lane>,
     by_label: HashMap<Label, Id>,
     by_flow: HashMap<Flow, Id>,
+    room: Vec<u8>,
 }
 
 fn flow(from: SocketAddr, to: SocketAddr) -> Option<Flow> {
@@ -90,6 +111,16 @@ fn flow(from: SocketAddr, to: SocketAddr) -> Option<Flow> {
         .concat()
         .try_into()
         .ok()
+}
+
+/// Receives datagrams that the kernel may have joined. Returns their length, and that of each but the last.
+fn receive_joined(socket: &UdpSocket, room: &mut [u8]) -> nix::Result<(usize, usize)> {
+    let (mut parts, mut control) = ([IoSliceMut::new(room)], nix::cmsg_space!(i32));
+    let got = recvmsg::<()>(socket.as_raw_fd(), &mut parts, Some(&mut control), MsgFlags::empty())?;
+    match got.cmsgs()?.next() {
+        Some(ControlMessageOwned::UdpGroSegments(each)) => Ok((got.bytes, each as usize)),
+        _ => Ok((got.bytes, got.bytes)),
+    }
 }
 
 impl Tunnel {
@@ -102,6 +133,8 @@ impl Tunnel {
         })?;
         let (sandbox, datagrams) = (sandbox?, UdpSocket::bind((own.ip(), 0))?);
         datagrams.set_nonblocking(true)?;
+        set_number(datagrams.as_fd(), libc::SOL_UDP, libc::UDP_SEGMENT, DATAGRAM as i32);
+        set_number(datagrams.as_fd(), libc::SOL_UDP, libc::UDP_GRO, 1);
         for (socket, key) in [(notices.as_fd(), NOTICES), (datagrams.as_fd(), DATAGRAMS)] {
             set_number(socket, libc::SOL_SOCKET, libc::SO_RCVBUFFORCE, BUFFER);
             set_number(socket, libc::SOL_SOCKET, libc::SO_SNDBUFFORCE, BUFFER);
@@ -126,6 +159,7 @@ impl Tunnel {
             lanes,
             by_label,
             by_flow,
+            room: Vec::new(),
         })
     }
 
@@ -167,7 +201,8 @@ impl Tunnel {
         if let Some((_, device)) = self.tap {
             return Ok(device);
         }
-        let (file, device) = self.network.within(|| Ok(devices::make_tap(&self.sandbox)))??;
+        let (file, device) =
+            self.network.within(|| Ok(devices::make_tap(&self.sandbox, &self.filters.inbound)))??;
         self.poller.watch(file.as_fd(), TAP, EpollFlags::EPOLLIN)?;
         Ok(self.tap.insert((file, device)).1)
     }
@@ -194,9 +229,7 @@ impl Tunnel {
                 let frame = [&label[..], &NOTICE.to_be_bytes(), &probe].concat();
                 let _ = socket_message::send(self.notices.as_fd(), &frame, &to, &[], None);
             }
-            Exit::Sealed(label, to, cipher) => {
-                cipher.seal(label, &mut probe).map(|datagram| self.datagrams.send_to(&datagram, *to));
-            }
+            Exit::Sealed(..) => _ = exit.send_sealed(&self.datagrams, [&[IS_PROBE], &probe[..]].concat()),
         }
     }
 
@@ -243,25 +276,28 @@ impl Tunnel {
 
     /// Takes what a descriptor has. Returns the mirrors that have news, and whether each has sent a segment that cannot go directly.
     pub fn receive(&mut self, key: u64) -> Vec<(Id, bool)> {
-        let (mut room, mut news) = ([0; ROOM], Vec::new());
+        let (mut room, mut news) = (std::mem::take(&mut self.room), Vec::new());
+        room.resize(ROOM, 0);
         for _ in 0..IN_A_TURN {
-            let source = match (key, &self.tap) {
-                (TAP, Some((file, _))) => file.as_fd(),
-                (NOTICES, _) => self.notices.as_fd(),
-                _ => self.datagrams.as_fd(),
+            let got = match (key, &self.tap) {
+                (TAP, Some((file, _))) => nix::unistd::read(file, &mut room).map(|length| (length, length)),
+                (NOTICES, _) => nix::unistd::read(&self.notices, &mut room).map(|length| (length, length)),
+                _ => receive_joined(&self.datagrams, &mut room),
             };
-            let Ok(length) = nix::unistd::read(source, &mut room) else { break };
-            let bytes = &mut room[..length];
-            match key {
-                TAP => _ = self.send_sealed(bytes),
-                // The frames of the loopback device have no label.
-                NOTICES if bytes.starts_with(&[0; 12]) => {
-                    news.extend(self.sender_of(bytes).map(|id| (id, true)))
+            let Ok((length, each)) = got else { break };
+            for bytes in room[..length].chunks(each.max(1)) {
+                match key {
+                    TAP => _ = self.send_frame(bytes),
+                    // The frames of the loopback device have no label.
+                    NOTICES if bytes.starts_with(&[0; 12]) => {
+                        news.extend(self.sender_of(bytes).map(|id| (id, true)))
+                    }
+                    NOTICES => news.extend(self.take_plain(bytes).map(|id| (id, false))),
+                    _ => news.extend(self.take_sealed(bytes).map(|id| (id, false))),
                 }
-                NOTICES => news.extend(self.take_plain(bytes).map(|id| (id, false))),
-                _ => news.extend(self.take_sealed(bytes).map(|id| (id, false))),
             }
         }
+        self.room = room;
         news
     }
 
@@ -269,28 +305,23 @@ impl Tunnel {
         self.by_flow.get::<Flow>(frame.get(FLOW_AT..)?.first_chunk()?).copied()
     }
 
-    fn send_sealed(&mut self, frame: &mut [u8]) -> Option<()> {
-        let id = self.sender_of(frame)?;
-        let lane = self.lanes.get_mut(&id).filter(|lane| lane.is_open)?;
-        let Some((Exit::Sealed(label, to, cipher), _)) = &mut lane.exit else { return None };
-        self.datagrams.send_to(&cipher.seal(label, &mut frame[ETHERNET..])?, *to).ok().map(drop)
+    fn send_frame(&mut self, frame: &[u8]) -> Option<()> {
+        let id = self.sender_of(frame.get(OFFLOADS..)?)?;
+        let (exit, _) = self.lanes.get_mut(&id).filter(|lane| lane.is_open)?.exit.as_mut()?;
+        exit.send_sealed(&self.datagrams, frame.into())
     }
 
     fn take_plain(&mut self, frame: &[u8]) -> Option<Id> {
         self.take_probe(*self.by_label.get::<Label>(frame.first_chunk()?)?, *frame.get(ETHERNET)?)
     }
 
-    fn take_sealed(&mut self, datagram: &mut [u8]) -> Option<Id> {
+    fn take_sealed(&mut self, datagram: &[u8]) -> Option<Id> {
         let id = *self.by_label.get::<Label>(datagram.first_chunk()?)?;
-        let lane = self.lanes.get_mut(&id)?;
-        match lane.cipher.open(datagram)? {
-            &[proof, ..] if proof <= Proof::BothWays as u8 => return self.take_probe(id, proof),
-            packet if lane.is_open => {
-                _ = self.network.inject(packet, IpAddr::from(*lane.flows[0].first_chunk::<4>()?))
-            }
-            _ => {}
+        match self.lanes.get_mut(&id)?.cipher.open(datagram)? {
+            &[IS_PROBE, proof, ..] => self.take_probe(id, proof),
+            // The tap's filter decides whether the lane is open.
+            frame => nix::unistd::write(&self.tap.as_ref()?.0, frame).ok().and(None),
         }
-        None
     }
 
     /// Returns the lane if the probe has proved more of it.
