@@ -116,27 +116,20 @@ impl Finder {
     pub fn tcp(&self, local: SocketAddr, remote: SocketAddr) -> Option<(InetSocket, Counts)> {
         /// `INET_DIAG_INFO`: `struct tcp_info`.
         const INFO: u16 = 2;
-        let mut request =
-            vec![crate::socket_address::family(local) as u8, libc::IPPROTO_TCP as u8, 1 << (INFO - 1), 0];
-        request.extend(
-            u32::MAX
-                .to_ne_bytes()
-                .into_iter()
-                .chain([local, remote].into_iter().flat_map(|at| at.port().to_be_bytes())),
-        );
-        for at in [local, remote] {
-            request.extend(match at.ip() {
-                IpAddr::V4(ip) => (u128::from(ip.to_bits()) << 96).to_be_bytes(),
-                IpAddr::V6(ip) => ip.octets(),
-            });
-        }
-        request.extend([0; 4].into_iter().chain(ANY_COOKIE));
+        let request = of_one(libc::IPPROTO_TCP, 1 << (INFO - 1), local, remote);
         self.find(&request, |payload| {
             let (_, info) = attributes(payload.get(72..)?).into_iter().find(|(kind, _)| *kind == INFO)?;
             let count = |at: usize| Some(u64::from_ne_bytes(*info.get(at..)?.first_chunk()?));
             let at = super::socket::RECEIVED_AT;
             Some((inet_socket(payload)?, Counts { acknowledged: count(at - 8)?, received: count(at)? }))
         })
+    }
+
+    /// The inode number of the socket that would get a datagram of UDP for this address.
+    pub fn udp_receiver(&self, to: SocketAddr) -> Option<u32> {
+        // For UDP, the sender comes first (`udp_dump_one`, net/ipv4/udp_diag.c).
+        let request = of_one(libc::IPPROTO_UDP, 0, SocketAddr::new(to.ip(), 0), to);
+        self.find(&request, inet_socket).map(|found| found.ino)
     }
 
     /// The Unix socket with this inode number, and the lengths of its queues.
@@ -158,6 +151,25 @@ impl Finder {
             .filter(|(kind, ..)| *kind == SOCK_DIAG_BY_FAMILY)
             .and_then(|(_, payload, _)| read(payload))
     }
+}
+
+/// `struct inet_diag_req_v2` for one socket.
+fn of_one(protocol: i32, extensions: u8, local: SocketAddr, remote: SocketAddr) -> Vec<u8> {
+    let mut request = vec![crate::socket_address::family(local) as u8, protocol as u8, extensions, 0];
+    request.extend(
+        u32::MAX
+            .to_ne_bytes()
+            .into_iter()
+            .chain([local, remote].into_iter().flat_map(|at| at.port().to_be_bytes())),
+    );
+    for at in [local, remote] {
+        request.extend(match at.ip() {
+            IpAddr::V4(ip) => (u128::from(ip.to_bits()) << 96).to_be_bytes(),
+            IpAddr::V6(ip) => ip.octets(),
+        });
+    }
+    request.extend([0; 4].into_iter().chain(ANY_COOKIE));
+    request
 }
 
 fn open() -> Result<OwnedFd, Errno> {

@@ -26,6 +26,8 @@ const PREFIX: &str = "socket";
 
 /// The sockets that stand in at home for those of the guests.
 pub trait StandIns: Send + Sync {
+    /// Tells the hosts of programs that have begun to receive what the guests send. A message follows from which these could learn of that.
+    fn tell_of_newcomers(&self);
     /// Makes the file `name` by binding a socket, under the ids and the umask of the calling thread. `None`: the guest's
     /// thread binds no socket of this name.
     fn bind(&self, thread: u32, name: &[u8], root: BorrowedFd<'_>) -> Option<Result<(), Errno>>;

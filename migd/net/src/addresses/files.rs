@@ -52,6 +52,10 @@ impl Addresses {
 }
 
 impl homefs::StandIns for Addresses {
+    fn tell_of_newcomers(&self) {
+        self.neighbours.lock().look(|inode| self.has_socket(inode));
+    }
+
     fn bind(&self, thread: u32, name: &[u8], root: BorrowedFd<'_>) -> Option<Result<(), Errno>> {
         let Expected { socket, endpoint, directory } = self.expected.lock().remove(&thread)?;
         (address::path(&endpoint.name)?.rsplit(|&byte| byte == b'/').next() == Some(name)).then(|| {

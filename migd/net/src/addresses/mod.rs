@@ -5,8 +5,10 @@
 //! [mirrors](crate::mirror), or else bring it home.
 
 mod files;
+mod neighbours;
 
 use crate::datagrams::Sender;
+use crate::mirror::Carrier;
 use crate::requests::{AddressRequest, Endpoint};
 use checkpoint::image::ProcessImage;
 use checkpoint::image::sockets::SocketImage;
@@ -17,6 +19,7 @@ use files::Expected;
 use linux::fd::copy_of;
 use linux::rights::Rights;
 use linux::{netdevice, socket, socket_address as address};
+use neighbours::Neighbours;
 use nix::errno::Errno;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use nix::sys::socket::{MsgFlags, recv};
@@ -64,6 +67,7 @@ pub struct Addresses {
     called: Mutex<Option<Instant>>,
     /// Sockets that are to be bound to files, by the threads of guests that are about to make these.
     expected: Mutex<BTreeMap<u32, Expected>>,
+    neighbours: Mutex<Neighbours>,
 }
 
 /// The key of a socket; `None`: it has no address.
@@ -119,6 +123,7 @@ impl Addresses {
         self.held.lock().clear();
         self.expected.lock().clear();
         *self.called.lock() = None;
+        *self.neighbours.lock() = Neighbours::default();
     }
 
     /// Makes a socket that is to stand in for one of `user`. `ENOBUFS`: the job has too many.
@@ -150,6 +155,28 @@ impl Addresses {
 
     fn sockets(&self) -> Vec<Arc<OwnedFd>> {
         self.held.lock().values().flatten().map(|stand_in| Arc::clone(&stand_in.socket)).collect()
+    }
+
+    fn has_socket(&self, inode: u64) -> bool {
+        self.sockets().iter().any(|held| fstat(&**held).is_ok_and(|found| found.st_ino == inode))
+    }
+
+    /// Names the target of a move.
+    pub fn add_host(&self, target: Arc<dyn Carrier>) {
+        self.neighbours.lock().add_host(&target);
+    }
+
+    /// Notes to whom the sockets of UDP are connected, after that may have changed ([`neighbours`]).
+    pub fn follow_peers(&self) {
+        let held = self.held.lock();
+        let of_udp = held
+            .iter()
+            .filter(|(key, _)| key.0 == libc::SOCK_DGRAM && is_for_pump(key))
+            .flat_map(|(_, all)| all);
+        let peers = of_udp.filter_map(|one| address::read(&socket::peer_name(one.socket.as_fd()).ok()?));
+        let peers = peers.filter(|peer| peer.ip().is_loopback()).collect();
+        drop(held);
+        self.neighbours.lock().follow(peers, |inode| self.has_socket(inode));
     }
 
     /// Answers a question about an address. `person` checks the ids that the host names.

@@ -29,3 +29,8 @@ mod unwritten;
 pub use direct::Underlay;
 pub use packets::{Description, Ends, Id, Listener};
 pub use pump::Carrier;
+
+/// Tells a host that programs of home's receive datagrams at these addresses of its loopback device.
+pub(crate) fn tell_served(host: &dyn Carrier, addresses: impl IntoIterator<Item = std::net::SocketAddr>) {
+    pump::send_all(host, &Vec::from_iter(addresses.into_iter().map(packets::ToHost::Served)));
+}

@@ -188,6 +188,8 @@ pub enum ToHost {
         peer: SocketAddr,
         errno: i32,
     },
+    /// A program of home's receives datagrams at this address of its loopback device.
+    Served(SocketAddr),
     /// A client waits.
     Ring(Listener),
     /// The new connection with its peer's `struct sockaddr`, or the error of accept(2).

@@ -295,3 +295,20 @@ fn the_balancer_moves_clients_unless_they_talk_all_the_time() {
         wait_until("its end", || lab.processes("node1").is_empty());
     }
 }
+
+#[test]
+fn a_datagram_to_nobody_at_home_is_refused_at_once_until_somebody_comes() {
+    let lab = still_lab!(3);
+    let running = start(
+        &lab,
+        &format!("import errno\n{}", include_str!("../../../programs/sockets/clients/vacant.py")),
+    );
+    tour(&lab, &["node2", "node3"]);
+    pass_at(&lab, "2", "node3");
+    let echo = "import socket; one = socket.socket(socket.AF_INET6, socket.SOCK_DGRAM); one.bind(('::', 7300)); open('/srv/jobs/serves', 'w')\n\
+                while True: one.sendto(*one.recvfrom(9))";
+    let _echo = lab.start("node1", &format!("exec python3 -c \"{echo}\""));
+    move_at(&lab, "3", "node3", "node2");
+    pass_at(&lab, "end", "node2");
+    running.end().ok();
+}

@@ -86,6 +86,7 @@ impl State {
     /// Sends the recalls to all hosts. `beside` gets them with its reply instead, if they are few.
     fn send_recalls(&mut self, shared: &Shared, beside: Option<u64>) -> Vec<Object> {
         shared.streams.pipe_room.tell(shared);
+        shared.stand_ins.get().inspect(|stand_ins| stand_ins.tell_of_newcomers());
         self.take_events();
         let recalls = std::mem::take(&mut self.recalls);
         let beside = beside.filter(|_| recalls.len() <= MOST_ITEMS);

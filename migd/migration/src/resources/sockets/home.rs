@@ -14,7 +14,7 @@ use checkpoint::image::sockets::SocketOption;
 use checkpoint::image::{FileKind, ProcessImage, codec};
 use checkpoint::inspect::sockets::staying;
 use checkpoint::tracee::Tracee;
-use homefs::{HandleKind, HomeView};
+use homefs::{HandleKind, HomeView, StandIns};
 use linux::fd::copy_of;
 use linux::netdevice;
 use linux::proc::status::Status;
@@ -93,12 +93,16 @@ impl HomeSide for AtHome {
         if self.any_stay {
             target.notify(SocketsStay);
         }
-        target.sockets.iter().for_each(|link| link.expect(&self.real));
+        if let Some(link) = &target.sockets {
+            link.expect(&self.real);
+            self.addresses.add_host(link.clone());
+        }
         self.real.foretell(self.expected.values().copied());
     }
 
     fn hold(&mut self, _: &Job, images: &[ProcessImage]) -> Result<(), MoveError> {
         self.addresses.keep(images);
+        self.addresses.follow_peers();
         let has_locks = images.iter().flat_map(|image| &image.files.files).any(|file| !file.locks.is_empty());
         self.real.set_job(self.job.filter(|_| !has_locks && !self.relatives.is_empty()));
         Ok(())
@@ -128,7 +132,14 @@ impl HomeSide for AtHome {
                 AddressRequest::Hold(_) | AddressRequest::Listen(..) | AddressRequest::Release(_)
             ) | Question::Connect(..)
         );
+        let changes_peers = matches!(
+            question,
+            Question::ConnectDatagrams { .. } | Question::Address(AddressRequest::Release(_))
+        );
         let answered = self.reply(job, asked, question);
+        if changes_peers {
+            self.addresses.follow_peers();
+        }
         if changes_doors {
             self.real.set_doors(self.addresses.for_pump(), self.are_doors_open);
         }
@@ -142,6 +153,7 @@ impl HomeSide for AtHome {
             self.addresses.discard_stale();
             self.real.set_doors(self.addresses.for_pump(), may_ring);
         }
+        self.addresses.tell_of_newcomers();
         if let Some(at) = self.addresses.caller(job.has_checkpoints()) {
             job.retreat(format!("somebody calls at its address {at}"));
         }

@@ -29,6 +29,8 @@ const BUFFER: i32 = 4 << 20;
 #[derive(Default)]
 pub struct Catchers {
     all: HashMap<u64, (SocketAddr, UdpSocket)>,
+    /// The addresses of the loopback device that are to have one. At the others, the kernel here refuses a datagram as home's would.
+    pub served: HashSet<SocketAddr>,
     /// The number of catchers that were left when the unused ones were closed last.
     used: usize,
 }

@@ -231,7 +231,7 @@ fn bind_if_unbound(
 fn may_lead_out(copy: &OwnedFd, context: &Context<'_>) -> bool {
     let read = |name: Result<Vec<u8>, Errno>| address::read(&name.ok()?);
     match read(socket::peer_name(copy.as_fd())) {
-        Some(peer) => context.sockets.mirrors.catches(peer),
+        Some(peer) => peer.ip().is_loopback() || context.sockets.mirrors.catches(peer),
         None => read(socket::name(copy.as_fd())).is_some_and(|own| !own.ip().is_unspecified()),
     }
 }

@@ -43,6 +43,8 @@ pub fn connect(call: &Call, copy: BorrowedFd<'_>, context: &Context<'_>) -> Opti
     }
     let question = Question::ConnectDatagrams { own: Sender::of(copy).ok()?, peer: peer.clone() };
     ask(call, context, question, |reply| {
+        // Home has just told whether somebody is there.
+        context.sockets.late.await_all();
         match to.zip(address::read(&reply.bytes)) {
             Some((to, own)) => mirrors.connect_datagrams(copy, &peer, own.ip(), to)?,
             None => socket::connect(copy, &peer)?,

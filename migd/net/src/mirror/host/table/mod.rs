@@ -126,7 +126,8 @@ impl Table {
     pub fn catch(&mut self, at: SocketAddr) -> Result<(), Errno> {
         let network = self.network()?;
         // getaddrinfo(3) connects to port 0 to learn the source address.
-        if at.port() == 0 || self.place.as_ref().is_some_and(|place| place.has_address) {
+        let is_vacant = at.port() == 0 || at.ip().is_loopback() && !self.catchers.served.contains(&at);
+        if is_vacant || self.place.as_ref().is_some_and(|place| place.has_address) {
             Ok(())
         } else {
             self.catchers.add(at, &network, &self.poller, &mut self.outbox)
@@ -234,6 +235,12 @@ impl Table {
             }
             ToHost::Unreachable { local, peer, errno } => {
                 let _ = self.network().and_then(|network| datagrams::refuse(local, peer, errno, &network));
+                return;
+            }
+            ToHost::Served(at) => {
+                self.catchers.served.insert(at);
+                // Guests that have yet to come get their catchers then.
+                let _ = self.catch(at);
                 return;
             }
             ToHost::Ring(listener) => {
