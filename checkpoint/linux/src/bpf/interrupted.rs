@@ -7,7 +7,7 @@ use super::program::{
     ADD_IMMEDIATE, CALL, EXIT, FRAME, JUMP_IF_BELOW, LOAD_DOUBLE, MOVE_IMMEDIATE, MOVE_REGISTER, R0, R1, R2,
     R3, STORE_DOUBLE, TASK_PT_REGS, instruction,
 };
-use super::{BPF_MAP_CREATE, BPF_PROG_LOAD, LICENSE, Load, MAY, descriptor};
+use super::{BPF_MAP_CREATE, Load, MAY, descriptor};
 use nix::errno::Errno;
 use std::os::fd::{AsRawFd, OwnedFd};
 use std::sync::OnceLock;
@@ -54,16 +54,7 @@ impl Recorder {
             return Err(Errno::EPERM);
         }
         let map = descriptor(BPF_MAP_CREATE, &[BPF_MAP_TYPE_LRU_HASH, size_of::<Key>() as u32, 8, ENTRIES])?;
-        let code = program(&map);
-        let attr = Load {
-            prog_type: BPF_PROG_TYPE_RAW_TRACEPOINT,
-            insn_cnt: code.len() as u32,
-            insns: code.as_ptr() as u64,
-            license: LICENSE.as_ptr() as u64,
-            prog_name: *b"interrupted\0\0\0\0\0",
-            ..Load::default()
-        };
-        let program = descriptor(BPF_PROG_LOAD, &attr)?;
+        let program = Load::default().program(BPF_PROG_TYPE_RAW_TRACEPOINT, "interrupted", &program(&map))?;
         let attr = [c"signal_deliver".as_ptr() as u64, program.as_raw_fd() as u64];
         Ok(Recorder { map, _link: descriptor(BPF_RAW_TRACEPOINT_OPEN, &attr)? })
     }

@@ -149,20 +149,22 @@ struct Iter {
 
 const _: () = assert!(size_of::<Load>() == 120 && size_of::<Link>() == 32 && size_of::<OfTasks>() == 16);
 
-/// Loads a program that runs for each object of an iterator. `target` is the type number of the iterator's function. No
-/// log is requested, as the verifier would write a long one.
+impl Load {
+    /// Loads a program. No log is requested, as the verifier would write a long one.
+    fn program(mut self, prog_type: u32, name: &str, code: &[u64]) -> Result<OwnedFd, Errno> {
+        self.prog_name[..name.len()].copy_from_slice(name.as_bytes());
+        let (insn_cnt, insns) = (code.len() as u32, code.as_ptr() as u64);
+        descriptor(
+            BPF_PROG_LOAD,
+            &Load { prog_type, insn_cnt, insns, license: LICENSE.as_ptr() as u64, ..self },
+        )
+    }
+}
+
+/// Loads a program that runs for each object of an iterator. `target` is the type number of the iterator's function.
 fn load_iterator(code: &[u64], target: u32) -> Result<OwnedFd, Errno> {
-    let attr = Load {
-        prog_type: BPF_PROG_TYPE_TRACING,
-        insn_cnt: code.len() as u32,
-        insns: code.as_ptr() as u64,
-        license: LICENSE.as_ptr() as u64,
-        prog_name: *b"checkpoint\0\0\0\0\0\0",
-        expected_attach_type: BPF_TRACE_ITER,
-        attach_btf_id: target,
-        ..Load::default()
-    };
-    descriptor(BPF_PROG_LOAD, &attr)
+    let attached = Load { expected_attach_type: BPF_TRACE_ITER, attach_btf_id: target, ..Load::default() };
+    attached.program(BPF_PROG_TYPE_TRACING, "checkpoint", code)
 }
 
 /// The tasks that a program runs for.

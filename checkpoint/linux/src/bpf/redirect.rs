@@ -3,7 +3,7 @@
 //! A segment that a socket has just made has no checksum yet (`CHECKSUM_PARTIAL`), so its header can be changed freely.
 
 use super::program::{ADD_IMMEDIATE, CALL, EXIT, MOVE_IMMEDIATE, MOVE_REGISTER, R0, R1, R2, R3, instruction};
-use super::{BPF_MAP_CREATE, BPF_PROG_LOAD, LICENSE, Load, descriptor};
+use super::{BPF_MAP_CREATE, Load, descriptor};
 use nix::errno::Errno;
 use std::mem::offset_of;
 use std::os::fd::{AsRawFd, OwnedFd};
@@ -85,15 +85,7 @@ fn set<T>(table: &OwnedFd, key: &[u8; 12], value: Option<&T>) -> Result<(), Errn
 
 fn load(code: Vec<u64>) -> Result<OwnedFd, Errno> {
     const SCHED_CLS: u32 = 3;
-    let attr = Load {
-        prog_type: SCHED_CLS,
-        insn_cnt: code.len() as u32,
-        insns: code.as_ptr() as u64,
-        license: LICENSE.as_ptr() as u64,
-        prog_name: *b"redirect\0\0\0\0\0\0\0\0",
-        ..Load::default()
-    };
-    descriptor(BPF_PROG_LOAD, &attr)
+    Load::default().program(SCHED_CLS, "redirect", &code)
 }
 
 /// Registers that outlast a call: the frame's first byte, the one behind its headers, and its entry of the table.
