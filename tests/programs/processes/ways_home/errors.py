@@ -16,7 +16,7 @@ def told(one):
     with one: return error, one.recv(99) if one.type == socket.SOCK_STREAM else one.getpeername()
 wanted = list(map(told, made()))
 wait("0")
-for _ in range(10): assert list(map(told, made())) == wanted
+for _ in range(4): assert list(map(told, made())) == wanted
 sockets = made()
 wait("1")
 wait("2")

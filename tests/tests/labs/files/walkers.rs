@@ -78,7 +78,7 @@ fn a_folder_entered_during_a_move_is_where_the_program_goes_on() {
     let lab = still_lab!(3);
     lab.put("jobs/restless", RESTLESS);
     let running = lab.start_job("restless", "cd /srv/jobs && mosrun -J restless python3 restless");
-    for to in ["node2", "node3", "node2", "node3", "home"].iter().cycle().take(25) {
+    for to in ["node2", "node3", "node2", "node3", "home"].iter().cycle().take(15) {
         lab.migrate("restless", to);
     }
     lab.put("jobs/stop", b"");

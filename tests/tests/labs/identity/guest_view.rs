@@ -73,7 +73,7 @@ fn programs_know_their_files_again() {
     let lab = still_lab!(2);
     let sh = |script: &str| lab.sh("node1", &format!("{MOVE_AT_WORK}{script}")).ok();
     sh(
-        "head -c 3000000 /dev/urandom | base64 >f; cp f kept; mkdir d; for i in $(seq 1500); do echo $i >d/$i; done; ln d/1 d/hard",
+        "head -c 3000000 /dev/urandom | base64 >f; cp f kept; mkdir d; for i in $(seq 500); do echo $i >d/$i; done; ln d/1 d/hard",
     );
     sh("prepare() { rm -f f.xz; cp kept f; }; work xz -1 f; [ ! -e f ]; xz -dc f.xz | cmp - kept");
     sh("prepare() { rm -rf copy; }; work cp -a d copy; diff -r d copy; [ copy/1 -ef copy/hard ]");

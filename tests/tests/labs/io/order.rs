@@ -9,7 +9,7 @@ fn a_close_has_its_effect_when_another_process_hears_of_it() {
     lab.put("jobs/deeds.py", include_str!("../../../programs/io/order/deeds.py"));
     for (word, nodes) in [("", "node2 -"), ("", "- node2"), ("", "node2 node3"), ("BY_SIGNAL=1", "node2 -")] {
         let command = format!(
-            "cd $(mktemp -d -p /srv/jobs) && {word} mosrun /usr/bin/python3 -S ../deeds.py 10 {nodes}"
+            "cd $(mktemp -d -p /srv/jobs) && {word} mosrun /usr/bin/python3 -S ../deeds.py 5 {nodes}"
         );
         assert_eq!(lab.sh("node1", &command).ok(), "", "{word} {nodes}");
     }

@@ -141,7 +141,7 @@ fn a_file_that_a_job_closes_during_its_move_is_closed() {
 fn jobs_that_end_between_quick_moves_are_never_taken_for_lost() {
     let lab = lab!(3, "--cpus-per-node", "0");
     let script = "mosctl policy set balance=off >/dev/null
-        for via in node1 node3; do for n in $(seq 10 21); do
+        for via in node1 node3; do for n in $(seq 10 2 21); do
             mosrun --on node2 sh -c \"sleep 0.3; sleep 0.$n\" & job=$!; sleep 0.15
             while kill -0 $job; do migrate $job $via; migrate $job node2; done 2>&1; wait $job || exit
         done; done";

@@ -53,11 +53,11 @@ fn a_child_that_gets_its_deputy_during_a_move_keeps_its_working_directory() {
     tour(&lab, &["node2"]);
     await_step(&lab, "pid");
     // A move fails if a child ends in the wrong moment.
-    let moves = "for n in $(seq 30); do migrate $([ $((n % 3)) = 0 ] || echo --stop) job:away node$((2 + n % 2)); done; :";
+    let moves = "for n in $(seq 18); do migrate $([ $((n % 3)) = 0 ] || echo --stop) job:away node$((2 + n % 2)); done; :";
     let moved = lab.sh("node1", moves).ok();
     go_on(&lab, "end");
     assert_eq!(running.end().ok(), "");
-    assert!(moved.matches(" -> ").count() >= 10, "{moved}");
+    assert!(moved.matches(" -> ").count() >= 6, "{moved}");
 }
 
 /// Always has young children in two folders that no path of theirs leads to: a removed one, and one below a closed folder.

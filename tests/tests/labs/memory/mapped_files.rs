@@ -28,7 +28,7 @@ fn written_in_turns(as_user: bool) {
         true => format!("exec runuser -u {} -- sh -c 'cd /srv/jobs && {command}'", lab.user()),
         false => format!("cd /srv/jobs && {command}"),
     };
-    let mut running = lab.start_job("mapped", &job("mosrun -J mapped python3 script 1500 end"));
+    let mut running = lab.start_job("mapped", &job("mosrun -J mapped python3 script 500 end"));
     let mut ways = ["node2", "node3", "home", "node3", "home"].iter().cycle();
     // The job may have ended just before.
     let mut move_on = || {

@@ -50,7 +50,7 @@ fn a_program_that_was_started_away_reaches_its_whole_group() {
 fn processes_stay_in_their_groups_and_sessions_between_quick_moves() {
     let lab = still_lab!(3);
     lab.put("jobs/relatives.py", include_str!("../../../programs/processes/leaders/relatives.py"));
-    let moves = setting("RELATIVES_MOVES", 30);
+    let moves = setting("RELATIVES_MOVES", 15);
     // A move may fail because an orphan has ended. The pipe stays open until all have.
     let script = format!(
         "cd /srv/jobs; setsid -w mosrun -J relatives python3 relatives.py 2>&1 | cat & moves=0

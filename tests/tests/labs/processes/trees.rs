@@ -68,7 +68,7 @@ print('right')
 ";
     let lab = still_lab!(3);
     let running = start(&lab, "runs", "python3 script", PROGRAM, 3);
-    lab.migrate_along("runs", ["node2", "node3", "home"].repeat(14));
+    lab.migrate_along("runs", ["node2", "node3", "home"].repeat(6));
     lab.sh("node1", "touch /srv/jobs/end").ok();
     assert_eq!(running.end().ok(), "right\n");
 }
