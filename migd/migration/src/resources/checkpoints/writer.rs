@@ -156,6 +156,8 @@ fn write(task: Task, journal: String) -> Result<Written, String> {
         with_capabilities(|| watcher.mark(pid, destination.clone(), true))
     });
     let _ = is_away.then(mark);
+    // A restored job goes on without its first process.
+    let has_lived = lives(pid);
     let input = source.begin(marking.as_deref())?;
     let mut out = BufWriter::with_capacity(BUFFER, &mut draft);
     let receive = || chunks::receive(input, |chunk| out.write_all(chunk).map_err(unwritable));
@@ -167,7 +169,7 @@ fn write(task: Task, journal: String) -> Result<Written, String> {
     let Marked { journal: home_journal, input, written } = match with_capabilities(|| watcher.marked(pid)) {
         Ok(marked) => marked,
         // The watcher forgets a job at its end. No restore could use this checkpoint, which would push out one that it can.
-        Err(_) if !lives(pid) => return Err("it has ended".into()),
+        Err(_) if has_lived && !lives(pid) => return Err("it has ended".into()),
         Err(_) => missing(),
     };
     sync(&written);
