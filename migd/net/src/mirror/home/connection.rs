@@ -119,6 +119,7 @@ pub struct Connection {
     is_held_up: bool,
     /// Whether the host knows that the peer sends no more, and that it takes no more.
     has_told: [bool; 2],
+    /// A write has failed. It may have taken the error of a reset away.
     is_deaf: bool,
     unwritten: Unwritten,
     /// The bytes that have come from the present host, and those of which it knows that they are written.
@@ -261,7 +262,7 @@ impl Connection {
             }
             ToHome::TookError(_) => {
                 let _ = socket::number(socket, SOL_SOCKET, libc::SO_ERROR);
-                self.ending = Ending::Shut { is_done: true };
+                (self.ending, self.is_deaf) = (Ending::Shut { is_done: true }, false);
             }
             ToHome::ReadsNoMore(_) => _ = socket::shutdown(socket, libc::SHUT_RD),
             ToHome::Close { resets, .. } => self.ending = Ending::Closed { resets },
@@ -334,7 +335,7 @@ impl Connection {
         };
         let ends = match self.ends {
             None => [has(EpollFlags::EPOLLRDHUP), has(EpollFlags::EPOLLHUP) || self.is_deaf],
-            Some(_) if has(EpollFlags::EPOLLERR) => [!self.has_told[1] && has_ended(), true],
+            Some(_) if has(EpollFlags::EPOLLERR) || self.is_deaf => [!self.has_told[1] && has_ended(), true],
             Some(_) => [has(EpollFlags::EPOLLRDHUP), false],
         };
         for ((is_so, is_told), packet) in
@@ -357,9 +358,15 @@ impl Connection {
             outbox.push(ToHost::Reset(id));
         }
         let written = self.received.saturating_sub(self.unwritten.len() as u64);
-        if written >= self.confirmed + CONFIRM_EVERY {
+        if written < self.confirmed + CONFIRM_EVERY {
+            return;
+        }
+        if !self.is_deaf {
             self.confirmed = written;
             outbox.push(ToHost::Written(id, written));
+        } else if self.is_held_up {
+            // A guest that only writes would never make room for the bytes before the reset.
+            self.tell_ends(id, outbox);
         }
     }
 
