@@ -20,6 +20,7 @@ use wire::session::{Reply, ToHome};
 
 /// Longest time for which a guest's message waits until home has given its closed locks and addresses up.
 const CLOSES_WITHIN: Duration = Duration::from_millis(500);
+const LOOK_EVERY: Duration = Duration::from_millis(1);
 
 /// The part of a host shepherd that its other threads have.
 pub struct Shared {
@@ -104,8 +105,19 @@ pub fn of_guest(shared: &Arc<Shared>, pid: i32, is_confined: bool) -> Arc<dyn Su
 /// Has home close the files, locks and addresses that the guests have closed, before a message of theirs.
 fn send_closes(shared: &Arc<Shared>) {
     shared.stay.view.get().inspect(|view| view.send_closes());
-    if shared.has_untold_closes() {
-        tell_closes(shared);
+    let is_moving = || shared.stay.is_freezing() || shared.stay.home.questions.lock().are_deputies_busy;
+    let begun = Instant::now();
+    loop {
+        let was_moving = is_moving();
+        if shared.has_untold_closes() {
+            tell_closes(shared);
+        }
+        // Home takes no question then. The freeze reports the locks that have ended, unless it is called off.
+        let must_wait = (was_moving || is_moving()) && shared.resources.locks.own.is_report_due();
+        if !must_wait || begun.elapsed() > CLOSES_WITHIN {
+            return;
+        }
+        std::thread::sleep(LOOK_EVERY);
     }
 }
 
@@ -149,7 +161,6 @@ impl Carrier for ToPump {
 /// Has home give up the locks and addresses that guests have closed. Another thread asks, as home may not answer during a freeze, and
 /// the freeze waits for the caller's guest.
 pub fn tell_closes(shared: &Arc<Shared>) {
-    const LOOK_EVERY: Duration = Duration::from_millis(1);
     let (hooks, (is_done, done), begun) = (of_guest(shared, 0, false), mpsc::channel::<()>(), Instant::now());
     let theirs = Arc::clone(shared);
     // Without a thread, home hears of them a moment later.

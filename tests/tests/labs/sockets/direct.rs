@@ -138,8 +138,10 @@ fn no_message_overtakes_the_end_of_a_lock() {
     let Some(mut talk) = Talk::start(still_lab!(3, "--set", TRUSTED), "locks") else { return };
     talk.lab.put("jobs/lock", "");
     talk.await_path(false);
-    talk.place(0, "node3");
-    talk.await_rounds(20);
+    for to in ["node3", "node2"].into_iter().cycle().take(setting("DIRECT_MOVES", 3)) {
+        talk.place(0, to);
+        talk.await_rounds(5);
+    }
     talk.finish();
 }
 

@@ -52,7 +52,7 @@ impl HostSide for OnHost {
     /// A thread watches the locks of running guests. Their next host would not know of those that have just ended.
     fn report_closes(&self, are_frozen: bool, tell: &dyn Fn(Parcel)) {
         if are_frozen {
-            self.own.unlocks().into_iter().for_each(|question| tell(question.into()));
+            self.own.report(|question| tell(question.into()));
         }
     }
 }

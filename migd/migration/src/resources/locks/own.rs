@@ -102,6 +102,8 @@ struct Holders {
     dead: Vec<i32>,
     /// A thread looks at the locks.
     are_watched: bool,
+    /// A freeze has told home of the locks that have ended, and no guest has asked for one since.
+    are_reported: bool,
 }
 
 /// The right to ask home for a lock. One thread has it at a time, so that both kernels get the calls in the same order.
@@ -128,6 +130,7 @@ impl OwnLocks {
             thread::sleep(Duration::from_micros(100));
         }
         *last = None;
+        self.holders.lock().are_reported = false;
         let mut is_clear = true;
         for holder in self.ended() {
             // A stopped deputy makes no calls.
@@ -185,9 +188,16 @@ impl OwnLocks {
         }
     }
 
-    /// The questions that end at home the locks that have ended here. The guests must be frozen.
-    pub fn unlocks(&self) -> Vec<Question> {
-        self.ended().iter().map(Holder::unlock).collect()
+    /// Ends at home the locks that have ended here, by questions for `tell`. The guests must be frozen.
+    pub fn report(&self, tell: impl Fn(Question)) {
+        let ended = self.ended();
+        ended.iter().map(Holder::unlock).for_each(tell);
+        self.holders.lock().are_reported = !ended.is_empty();
+    }
+
+    /// Whether [`OwnLocks::report`] has yet to tell of a lock that has ended.
+    pub fn is_report_due(&self) -> bool {
+        self.were_given_up() && !self.holders.lock().are_reported
     }
 
     /// Looks at the locks in a thread of its own, as long as there are any.
