@@ -43,7 +43,9 @@ impl Jobs {
             // A child on its way home may be between its old task and its new one.
             let is_between =
                 one.place.moving().is_some() && one.place.root().is_some_and(|root| root != one.kept.pid);
-            !is_between && one.kept.find_in(stats).map_or(one.was_looked_for, Stat::has_ended)
+            // A look may be older than a process that it lacks, but not than one whose PID it shows with a later process.
+            let is_replaced = stats.get(&one.kept.pid).is_some_and(|it| it.start_time > one.kept.start_time);
+            !is_between && one.kept.find_in(stats).map_or(one.was_looked_for || is_replaced, Stat::has_ended)
         };
         let pids: Vec<i32> = self.all().filter(has_ended).map(|one| one.kept.pid).collect();
         self.ended.retain(|ended| now.saturating_duration_since(ended.at) < REMEMBER_ENDED);

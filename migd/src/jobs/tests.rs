@@ -286,3 +286,11 @@ fn a_restored_family_with_the_pids_of_a_dead_one_is_of_its_own_job() {
     jobs.scanned(&table(&[stat(20, 1, 50), stat(11, 20, 51), stat(12, 11, 52)]), now);
     assert_eq!((jobs.members("1"), jobs.members("2")), (vec![], vec![11, 12, 20]));
 }
+
+#[test]
+fn a_restored_family_is_of_its_own_job_if_no_look_has_shown_the_dead_one() {
+    let (mut jobs, now) = (one_job(), Instant::now());
+    jobs.register(&stat(20, 1, 50), 1000, JobSpec::default());
+    jobs.scanned(&table(&[stat(20, 1, 50), stat(10, 20, 51), stat(11, 10, 52)]), now);
+    assert_eq!((jobs.members("1"), jobs.tops(&jobs.members("2"))), (vec![], vec![20]));
+}
