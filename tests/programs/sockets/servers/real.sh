@@ -65,7 +65,7 @@ call-sshd)
   login=(ssh -F none -i key -p 2222 -o StrictHostKeyChecking=no -o UserKnownHostsFile=/dev/null -o LogLevel=error -o BatchMode=yes node1)
   ready "${login[@]}" true
   # The terminal's echo gives each number back.
-  { sleep 1; numbers ''; printf '\4'; } | "${login[@]}" -tt 'exec cat >/dev/null' | count
+  { ready test -e begun; numbers ''; printf '\4'; } | "${login[@]}" -tt 'echo; exec cat >/dev/null' | { read -r; : >begun; count; }
   ;;
 serve-jupyter) HOME=$PWD JUPYTER_TOKEN=t serve jupyter-server --allow-root --no-browser --ip 0.0.0.0 --port 8888 ;;
 call-jupyter)

@@ -84,6 +84,8 @@ fn a_job_of_mpich_moves_whole() {
 
 /// The messages between the ranks lie in shared memory, which has changed since the checkpoint.
 fn goes_on_from_a_checkpoint(lab: &Lab, library: &str) {
+    // Other tests would take the numbers of the ranks' terminals.
+    lab.sh("node1", "mount -t devpts devpts /dev/pts").ok();
     let (job, _) =
         start_ring(lab, library, "-A 1h -C /srv/jobs/saved env OMPI_MCA_rmaps_base_oversubscribe=1", 2);
     let segments = "cat /dev/shm/vader* | cksum";
