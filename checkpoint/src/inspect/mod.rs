@@ -209,6 +209,11 @@ fn inspect_family(
         vm_flags::prepare();
     }
     let mut found = vec![(root, inspect_one(root, rules, family, whole)?)];
+    if family.len() > crate::image::MAX_PROCESSES {
+        let what = format!("it has more than {} descendants", crate::image::MAX_PROCESSES);
+        found[0].1.blockers.push(Blocker { kind: "tree", what });
+        return Ok(found);
+    }
     let look = |pid: i32| {
         let inventory = inspect_one(pid, rules, family, whole).ok()?;
         // A process without blockers was alive a moment ago.
@@ -243,10 +248,6 @@ fn inspect_family(
     }
     if family.has(std::process::id() as i32) {
         let what = "this program is one of its descendants, and would stop itself".to_string();
-        of_root.push(Blocker { kind: "tree", what });
-    }
-    if family.len() > crate::image::MAX_PROCESSES {
-        let what = format!("it has more than {} descendants", crate::image::MAX_PROCESSES);
         of_root.push(Blocker { kind: "tree", what });
     }
     Ok(found)
