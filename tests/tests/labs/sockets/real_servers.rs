@@ -43,6 +43,10 @@ fn moves_under_load(name: &str, program: &str) {
     };
     let _server = lab.start_job(name, &run("serve"));
     let mut client = hear(&lab, name, lab.start("node4", &run("call")));
+    if name == "jupyter" {
+        // Before its kernel listens, it runs `ip`, which needs home.
+        lab.until("node1", "[ $(ss -Hltn src 127.0.0.1 | wc -l) -ge 5 ]");
+    }
     let pause = Duration::from_millis(setting("STORM_PAUSE_MS", 0));
     for (turn, to) in ["node2", "node3", "node1", "node3", "node2"]
         .into_iter()
