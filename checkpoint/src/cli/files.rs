@@ -1,7 +1,7 @@
 //! Makes the files of an image as they were, or says why that cannot be done. Files that its processes have open are judged later, by
 //! their marks.
 
-use super::{FAILED, Failure, Location, NOT_MIGRATABLE, place, printable};
+use super::{FAILED, Failure, Location, NOT_MIGRATABLE, note, place};
 use crate::image::ProcessImage;
 use crate::image::marks::Temporary;
 use crate::image::stream::{Item, StreamReader};
@@ -61,7 +61,7 @@ pub fn put_back(checkpoint: &Checkpoint, review: &mut Review) -> Result<Option<W
         done => done.map_err(|error| failure(checkpoint, &error))?,
     };
     if undone.changes > 0 {
-        eprintln!("migckpt: changes of files since the checkpoint were taken back");
+        note("changes of files since the checkpoint were taken back");
     }
     check(checkpoint, review, true).map(|()| writer)
 }
@@ -125,10 +125,7 @@ pub fn check_temporaries(
             })?;
             // A folder that an ordinary user has made is that user's anyway.
             let _ = std::os::unix::fs::lchown(path, Some(user), Some(group));
-            eprintln!(
-                "migckpt: its temporary folder {} was gone, and is there again",
-                printable(&path.to_string_lossy())
-            );
+            note(&format!("its temporary folder {} was gone, and is there again", path.display()));
         }
     }
     Ok(())

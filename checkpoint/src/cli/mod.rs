@@ -13,7 +13,7 @@ mod dump;
 mod files;
 pub mod handover;
 mod inspect;
-mod interrupt;
+pub mod interrupt;
 mod own_pids;
 mod place;
 mod programs;
@@ -31,6 +31,7 @@ use std::fmt::{self, Write as _};
 use std::io::Write as _;
 use std::path::PathBuf;
 use std::process::ExitCode;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 /// Save a running process into an image, bring it back, and look at images.
 #[derive(Debug, Parser)]
@@ -191,6 +192,16 @@ impl Location {
 /// Prints a line on stdout. An error is ignored, because a reader may close the pipe.
 fn line(text: &str) {
     let _ = writeln!(std::io::stdout().lock(), "{}", printable(text));
+}
+
+/// Set by `restore --quiet`.
+static IS_QUIET: AtomicBool = AtomicBool::new(false);
+
+/// Tells on stderr what a restore has done besides its work.
+fn note(text: &str) {
+    if !IS_QUIET.load(Ordering::Relaxed) {
+        eprintln!("migckpt: {}", printable(text));
+    }
 }
 
 /// Prints one JSON document on stdout.

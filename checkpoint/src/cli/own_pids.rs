@@ -6,7 +6,7 @@
 //! on, and takes the status.
 
 use super::interrupt::Held;
-use super::{FAILED, Failure, NOT_MIGRATABLE, child};
+use super::{FAILED, Failure, NOT_MIGRATABLE, child, note};
 use crate::container::find::{INHERITED, awaited_by, is_in_restored_container, is_restorer};
 use crate::image::ProcessImage;
 use crate::inspect::tree;
@@ -267,8 +267,8 @@ pub(super) fn attend(first: i32, mut told: File) -> Result<ExitCode, Failure> {
 fn tell_number(first: i32) {
     if let Some(&pid) = tree::children(first).first() {
         let inside = Status::read(pid).ok().and_then(|status| status.inner_id()).unwrap_or(pid);
-        eprintln!(
-            "migckpt: process {inside} has that number in a PID namespace of its own; here it is process {pid}"
-        );
+        note(&format!(
+            "process {inside} has that number in a PID namespace of its own; here it is process {pid}"
+        ));
     }
 }

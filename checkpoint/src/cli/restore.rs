@@ -7,7 +7,8 @@ use super::interrupt::Held;
 use super::own_pids::{self, Outside};
 use super::scratch::Trial;
 use super::{
-    FAILED, Failure, Location, NOT_MIGRATABLE, REFUSED, files, json, line, place, programs, scratch,
+    FAILED, Failure, IS_QUIET, Location, NOT_MIGRATABLE, REFUSED, files, json, line, note, place, programs,
+    scratch,
 };
 use crate::dump::tree;
 use crate::image::ProcessImage;
@@ -26,6 +27,8 @@ use linux::renumbering::Renumbered;
 use nix::errno::Errno;
 use std::path::PathBuf;
 use std::process::ExitCode;
+use std::sync::atomic::Ordering;
+use std::time::{Duration, Instant};
 
 /// Bring a saved process back under its own PIDs, wait for it, and take its exit status (128+N when it
 /// dies of signal N).
@@ -73,6 +76,9 @@ pub struct RestoreArguments {
     /// With --detach: print what was done as JSON
     #[arg(long, requires = "detach")]
     json: bool,
+    /// Print only errors: the standard error is also that of the process
+    #[arg(short, long)]
+    quiet: bool,
     /// Take a job over from another home, for migd
     #[arg(long, hide = true, conflicts_with_all = ["detach", "dry_run"])]
     take_over: bool,
@@ -88,6 +94,7 @@ pub fn run(arguments: &RestoreArguments, carrier: &Carrier) -> Result<ExitCode, 
     if arguments.take_over {
         return handover::take_over(carrier);
     }
+    IS_QUIET.store(arguments.quiet, Ordering::Relaxed);
     let newest = place::newest(Location::of(&arguments.image));
     // The restore says why an image cannot be used.
     let fits = |image: &ProcessImage| arguments.other_cpu || crate::restore::cpu_refusal(image).is_none();
@@ -96,6 +103,9 @@ pub fn run(arguments: &RestoreArguments, carrier: &Carrier) -> Result<ExitCode, 
     // This comes before a user namespace, in which the user's groups have no numbers.
     let (mut before, mut journal) = (Preconditions::default(), None);
     if let Some(images) = &mut images {
+        if !own_pids::may_choose() && !arguments.dry_run {
+            await_ports(&images[0]);
+        }
         (before, journal) = prepare(arguments, &newest, images)?;
     }
     let are_taken = || arguments.own_pids_if_taken && images.as_deref().is_some_and(own_pids::have_strangers);
@@ -145,6 +155,17 @@ pub fn run(arguments: &RestoreArguments, carrier: &Carrier) -> Result<ExitCode, 
         std::mem::forget(journal);
     }
     status
+}
+
+/// Waits while ended connections hold ports of the image. Only root can take these from the kernel.
+fn await_ports(first: &ProcessImage) {
+    /// A connection ends after a minute in `FIN_WAIT2` at most, and another one in `TIME_WAIT` (tcp(7)).
+    const LIMIT: Duration = Duration::from_secs(130);
+    let (held, begun) = (|| crate::restore::port_of_ended_connection(&first.files.sockets), Instant::now());
+    held().inspect(|port| note(&format!("waiting up to a minute: an ended connection holds port {port}")));
+    while held().is_some() && begun.elapsed() < LIMIT {
+        std::thread::sleep(Duration::from_millis(250));
+    }
 }
 
 /// The state of an image's files and input before its restore.
@@ -271,18 +292,16 @@ fn restore(
     let rebuilt = rebuild(&mut images, &mut stream, how, copies.as_ref(), &numbers);
     let image = &images[0];
     let restored = rebuilt.map_err(|error| failure(image, &error))?;
-    for note in replaced.iter().chain(restored.notes()) {
-        eprintln!("migckpt: {}", super::printable(note));
-    }
+    replaced.iter().chain(restored.notes()).for_each(|text| note(text));
     let before = match (how.again, image.supplement.went_on) {
         (true, _) => Some("this image has been restored before"),
         (_, true) => Some("the process has gone on since it was saved"),
         _ => None,
     };
     if let Some(before) = before.filter(|_| !arguments.dry_run) {
-        eprintln!(
-            "migckpt: {before}: random numbers that the program makes from its own memory (keys of OpenSSL) come again"
-        );
+        note(&format!(
+            "{before}: random numbers that the program makes from its own memory (keys of OpenSSL) come again"
+        ));
     }
     if arguments.dry_run {
         // Dropping the processes ends them. A PID 1 ends only with its tracer.
@@ -342,22 +361,19 @@ fn restore(
 
 fn tell_jump(image: &ProcessImage, clocks: Clocks) {
     if let Clocks::Jump(ns) = clocks {
-        eprintln!(
-            "migckpt: the clocks of process {} that count from boot have jumped by {}.{:03} s: for them to go \
+        note(&format!(
+            "the clocks of process {} that count from boot have jumped by {}.{:03} s: for them to go \
              on takes a time namespace (CAP_SYS_ADMIN, CONFIG_TIME_NS)",
             image.pid,
             ns / 1_000_000_000,
             ns / 1_000_000 % 1000
-        );
+        ));
     }
 }
 
 fn tell_stopped(image: &ProcessImage) {
     if image.signals.stopped_by.is_some() {
-        eprintln!(
-            "migckpt: process {} is stopped, as it was; kill -CONT {} continues it",
-            image.pid, image.pid
-        );
+        note(&format!("process {0} is stopped, as it was; kill -CONT {0} continues it", image.pid));
     }
 }
 

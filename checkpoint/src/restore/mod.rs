@@ -39,6 +39,7 @@ pub use memory::vdso::HomeVdso;
 pub use memory::{memory_holder, missing, objects};
 pub use options::{GUEST_CAPABILITIES, RebuildOptions};
 pub use sockets::moving::MovingSockets;
+pub(crate) use sockets::port_of_ended_connection;
 pub use sockets::{Reserved, Site, backlog, packet, socket_of};
 pub(crate) use standalone::changes;
 pub use standalone::foreground;

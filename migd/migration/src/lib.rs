@@ -18,6 +18,7 @@ pub mod home;
 pub mod host;
 mod inbox;
 mod job;
+pub mod ledger;
 pub mod preflight;
 pub mod resources;
 mod rights;

@@ -99,7 +99,7 @@ impl Families {
                 was_refused: state.policy.refusals.why(&siblings_of(process), now).is_some(),
                 must_join: state.policy.refusals.is_group(process.kept.pid)
                     || above_joined.contains(&process.kept.pid)
-                    || job.spec.checkpoints.is_some(),
+                    || job.moves_whole(),
             };
             Some((member.pid, member))
         };
@@ -111,7 +111,7 @@ impl Families {
             let share = bytes as f64 / branches[&leader].bytes as f64;
             let can_part =
                 one.place.root().is_none() || !members[&leader].must_join && !one.memory.is_joined();
-            let is_free = can_part && jobs.job(one.kept.job)?.spec.checkpoints.is_none();
+            let is_free = can_part && !jobs.job(one.kept.job)?.moves_whole();
             (is_free && bytes >= LEAST_SHARE && SHARE.contains(&share)).then_some(one.kept.pid)
         };
         let shares = jobs.all().filter_map(share).collect();

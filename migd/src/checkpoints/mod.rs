@@ -1,7 +1,9 @@
 //! Sees to it that jobs with checkpoints have a shepherd, which takes them, and carries out `mosctl checkpoint`.
 //!
-//! A checkpoint holds a whole subtree, and only one shepherd can follow a process' memory. So such a job moves as a whole.
+//! A checkpoint holds a whole subtree, and only one shepherd can follow a process' memory. So such a job moves as a whole,
+//! unless it is [`spread`].
 
+pub mod spread;
 pub mod takeover;
 pub mod watcher;
 
@@ -13,6 +15,7 @@ use crate::node::users::Caller;
 use api::{ApiError, Checkpointing, ErrorKind, Response, error};
 use linux::proc::status::Status;
 use migration::record;
+use std::collections::BTreeSet;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
@@ -24,9 +27,12 @@ const LOOK_EVERY: Duration = Duration::from_millis(500);
 const SHORTEST_MS: u64 = 100;
 
 /// Checks the wishes of a new job. Returns the user who is to own its checkpoints.
-pub fn admit(caller: Caller, wish: &Checkpointing, is_spread: bool) -> Result<Owner, String> {
-    if is_spread {
-        return Err("a job with checkpoints moves as a whole, and cannot be spread".into());
+pub fn admit(daemon: &Daemon, caller: Caller, wish: &Checkpointing) -> Result<Owner, String> {
+    let mut above = std::iter::successors(Some(caller.pid), |&pid| machine::process::parent(pid));
+    if above.any(|pid| daemon.lock().jobs.gathered_with(pid).is_some()) {
+        return Err(
+            "it is a part of a spread job, whose checkpoints hold it already: leave out its own -A".into()
+        );
     }
     if wish.every_ms < SHORTEST_MS {
         return Err(format!("checkpoints need {SHORTEST_MS} ms between them"));
@@ -83,6 +89,7 @@ pub async fn watch(daemon: &Daemon, pid: i32) {
 pub async fn run(daemon: Arc<Daemon>) {
     loop {
         tokio::time::sleep(LOOK_EVERY).await;
+        spread::begin(&daemon);
         let all = daemon.lock().jobs.checkpointed();
         if !all.is_empty() && !watcher::lives(&daemon).await {
             for pid in all.into_iter().filter(|&pid| checkpoint::inspect::tree::lives(pid)) {
@@ -98,6 +105,7 @@ pub async fn run(daemon: Arc<Daemon>) {
                     || state.homes.is_rescuing(*pid);
                 // The shepherd of an earlier daemon may be found yet.
                 !(is_busy
+                    || state.jobs.gathered_with(*pid).is_some()
                     || state.homes.get(*pid).is_some()
                     || record::path(&daemon.config.run_dir, *pid).exists())
             };
@@ -129,7 +137,8 @@ pub async fn take(
         if let Some(ip) = pids.iter().find_map(|&pid| jobs.spec_of(pid)?.address) {
             return Err(failed(format!("it has the address {ip} as its own, which no checkpoint can hold")));
         }
-        let mut tops = jobs.tops(&pids);
+        let pids: BTreeSet<i32> = pids.iter().map(|&pid| jobs.gathered_with(pid).unwrap_or(pid)).collect();
+        let mut tops = jobs.tops(&Vec::from_iter(pids));
         let scattered: Vec<i32> = tops.iter().flat_map(|&top| jobs.scattered(top)).collect();
         tops.retain(|top| !scattered.contains(top));
         tops
@@ -179,20 +188,36 @@ async fn take_one(daemon: Arc<Daemon>, pid: i32, root: i32, destination: Destina
         state.jobs.claim(pid, id);
         id
     };
-    let home = Wish::new(pid, daemon.config.name.clone(), Cause::User, moves::limit_for(&daemon, pid));
-    moves::gather(&daemon, id, &home).await;
-    home_shepherds::be_let_go(&daemon, root).await;
-    watcher::follow(&daemon, root, destination.clone()).await;
+    let is_spread = daemon.lock().jobs.gathered_with(pid).is_some();
+    let outcome = if is_spread {
+        spread::take(&daemon, id, pid, destination).await
+    } else {
+        let home = Wish::new(pid, daemon.config.name.clone(), Cause::User, moves::limit_for(&daemon, pid));
+        moves::gather(&daemon, id, &home).await;
+        take_together(&daemon, id, root, destination).await
+    };
+    let mut state = daemon.lock();
+    state.homes.checkpoint_ended(id, None);
+    state.jobs.all_mut().for_each(|one| _ = one.place.release(id));
+    outcome
+}
+
+/// Takes the checkpoint `id` of processes that are on one node.
+async fn take_together(
+    daemon: &Arc<Daemon>,
+    id: u64,
+    root: i32,
+    destination: Destination,
+) -> CheckpointOutcome {
+    home_shepherds::be_let_go(daemon, root).await;
+    watcher::follow(daemon, root, destination.clone()).await;
     let mut outcome = None;
     // A shepherd that has just brought the process home ends before it reads the order.
     for _ in 0..3 {
         if outcome.is_none() {
-            outcome = ask(&daemon, id, root, destination.clone()).await;
+            outcome = ask(daemon, id, root, destination.clone()).await;
         }
     }
-    let mut state = daemon.lock();
-    state.homes.checkpoint_ended(id, None);
-    state.jobs.all_mut().for_each(|one| _ = one.place.release(id));
     outcome.unwrap_or(Err("its shepherd has ended".into()))
 }
 

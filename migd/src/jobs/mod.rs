@@ -62,6 +62,12 @@ pub struct Job {
     /// The CPUs that the batch queue has reserved for the job. A host holds it to them.
     #[serde(default)]
     pub quota: Option<queue::CpuQuota>,
+    /// The job is spread, and has a checkpoint from which it can go on.
+    #[serde(default)]
+    pub is_saved: bool,
+    /// A task takes the checkpoints of this spread job.
+    #[serde(skip)]
+    pub is_attended: bool,
     /// The programs that are placed at their start without `--spread`.
     #[serde(skip)]
     pub batch: batch::Batch,
@@ -71,6 +77,11 @@ pub struct Job {
 }
 
 impl Job {
+    /// Whether one shepherd takes the job's checkpoints wherever it runs, and has all of its processes for that.
+    pub fn moves_whole(&self) -> bool {
+        self.spec.checkpoints.is_some() && !self.spec.spread
+    }
+
     /// The job's name in lists.
     pub fn label(&self) -> String {
         self.spec.name.clone().unwrap_or_else(|| self.number.to_string())

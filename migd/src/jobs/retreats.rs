@@ -13,7 +13,7 @@ impl Jobs {
     /// or has checkpoints, which could not have the socket.
     pub fn becomes_client(&mut self, pid: i32) -> bool {
         let job = self.processes.get(&pid).and_then(|one| self.jobs.get_mut(&one.kept.job));
-        let Some(job) = job.filter(|job| !job.is_client && job.spec.checkpoints.is_none()) else {
+        let Some(job) = job.filter(|job| !job.is_client && !job.moves_whole()) else {
             return false;
         };
         (job.is_client, self.changed) = (true, true);

@@ -38,7 +38,12 @@ pub async fn ensure_home(daemon: &Arc<Daemon>, pid: i32) -> io::Result<()> {
             let mut more = vec!["--pid", &number, "--record", &record];
             more.extend(stderr.iter().flat_map(|stderr| ["--stderr", stderr]));
             more.extend(
-                daemon.lock().jobs.plan_of(pid).is_some_and(|plan| plan.restarts).then_some("--restarts"),
+                daemon
+                    .lock()
+                    .jobs
+                    .shepherds_plan(pid)
+                    .is_some_and(|plan| plan.restarts)
+                    .then_some("--restarts"),
             );
             let process = shepherds::start("home", &daemon.config, &more, &path, None)?;
             shepherds::connect(&path, &process).await?

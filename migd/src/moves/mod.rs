@@ -53,12 +53,14 @@ pub enum Cause {
     Retreat,
     Expel,
     Placement,
+    /// The processes of a spread job come home for a checkpoint, or go back.
+    Checkpoint,
 }
 
 impl Cause {
     /// Whether somebody waits for the move, which the balancer would just try again.
     fn is_asked_for(self) -> bool {
-        matches!(self, Cause::User | Cause::Expel)
+        matches!(self, Cause::User | Cause::Expel | Cause::Checkpoint)
     }
 
     fn as_str(self) -> &'static str {
@@ -68,6 +70,7 @@ impl Cause {
             Cause::Retreat => "retreat",
             Cause::Expel => "expel",
             Cause::Placement => "placement",
+            Cause::Checkpoint => "checkpoint",
         }
     }
 }
@@ -146,6 +149,15 @@ fn begin_within(daemon: &Arc<Daemon>, wish: Wish, within: Option<u64>) -> Result
             what,
             "its job has checkpoints, and moves as a whole",
             "nothing",
+        ));
+    }
+    if wish.to != state.own.name && state.jobs.awaits_checkpoint(process.kept.pid) {
+        let why = "its job has no checkpoint yet, from which it could go on";
+        return Err(error(
+            ErrorKind::Failed,
+            what,
+            why,
+            "try again; `mosctl checkpoint PID` tells what is in the way",
         ));
     }
     let process = first.and_then(|first| state.jobs.get(first)).unwrap_or(process);
@@ -239,7 +251,7 @@ async fn carry_out(daemon: &Arc<Daemon>, id: u64, root: i32, wish: Wish) -> Resu
             continue;
         }
         if result.is_ok() && !wish.dry_run {
-            process.place.set_sent(is_sent);
+            process.place.set_sent(is_sent || wish.cause == Cause::Checkpoint && process.place.is_sent());
         }
         match &result {
             // A blocker of the whole subtree need not block each of its processes.
@@ -265,12 +277,15 @@ pub async fn gather(daemon: &Arc<Daemon>, id: u64, wish: &Wish) {
         if is_here { jobs.tops(&jobs.scattered(wish.pid)) } else { Vec::new() }
     };
     for pid in scattered {
-        settled_within(daemon, pid, wish.limit, Some(id)).await;
         let to = daemon.config.name.clone();
-        let wish = Wish { pid, to, dry_run: false, ..wish.clone() };
-        if let Ok((_, ends)) = begin_within(daemon, wish, Some(id)) {
-            // A descendant that cannot come home blocks the others.
-            let _ = ends.await;
-        }
+        // A descendant that cannot come home blocks the others.
+        let _ = move_within(daemon, id, Wish { pid, to, dry_run: false, ..wish.clone() }).await;
     }
+}
+
+/// Makes a move that is a part of the move or checkpoint `id`. An error is the reason of its failure.
+pub async fn move_within(daemon: &Arc<Daemon>, id: u64, wish: Wish) -> Result<(), String> {
+    settled_within(daemon, wish.pid, wish.limit, Some(id)).await;
+    let (_, ends) = begin_within(daemon, wish, Some(id)).map_err(|error| error.why)?;
+    ends.await.map_err(|error| error.to_string())?.map(drop).map_err(|error| error.why)
 }

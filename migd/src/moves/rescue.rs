@@ -211,7 +211,7 @@ fn settle(
     }
     lose();
     if record.is_none_or(|record| record.pid == pid) {
-        notice::lost(pid, user.stderr, WITH_SHEPHERD, user.advice.clone());
+        notice::lost(pid, user.first, user.stderr, WITH_SHEPHERD, user.advice.clone());
         if Tracee::freeze(pid).and_then(|frozen| Deputy::end_frozen(frozen, api::LOST)).is_ok() {
             return Ok(Finding::Lost);
         }

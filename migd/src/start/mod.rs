@@ -40,7 +40,7 @@ pub async fn register(daemon: &Arc<Daemon>, caller: Caller, spec: JobSpec) -> Re
         let why = format!("it names {} nodes; {MAX_PLACES} are the most", spec.any_of.len());
         return Err(error(ErrorKind::Usage, what, why, "name ranges or classes"));
     }
-    let owner = spec.checkpoints.as_ref().map(|wish| checkpoints::admit(caller, wish, spec.spread));
+    let owner = spec.checkpoints.as_ref().map(|wish| checkpoints::admit(daemon, caller, wish));
     let owner = owner.or_else(|| spec.number.map(|_| checkpoints::ids_of(caller))).transpose();
     let owner = owner.map_err(|why| error(ErrorKind::Usage, what, why, "see `mosrun --help`"))?;
     // The caller waits for our answer, so its PID cannot have been reused.
@@ -118,6 +118,7 @@ pub fn program_runs(daemon: &Arc<Daemon>, pid: i32) {
     let Some(job) = daemon.lock().jobs.program_runs(pid) else { return };
     let daemon = Arc::clone(daemon);
     tokio::spawn(async move {
+        checkpoints::spread::await_first(&daemon, pid).await;
         let bound = daemon
             .lock()
             .jobs

@@ -9,7 +9,7 @@ use std::fmt::Write;
 /// The upper bounds of the histograms' buckets, seconds.
 const BUCKETS: [f64; 12] = [0.002, 0.005, 0.01, 0.02, 0.05, 0.1, 0.2, 0.5, 1.0, 5.0, 20.0, 60.0];
 /// The values of labels. Each series is there from the start, so that a rate shows its first step.
-const CAUSES: [&str; 5] = ["balancer", "user", "retreat", "expel", "placement"];
+const CAUSES: [&str; 6] = ["balancer", "user", "retreat", "expel", "placement", "checkpoint"];
 const ENDS: [&str; 5] = ["done", "failed", "killed", "lost", "ended"];
 
 /// What the metrics tell of a node.

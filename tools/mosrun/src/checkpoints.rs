@@ -16,7 +16,7 @@ use std::time::Duration;
 #[derive(Debug, clap::Args)]
 pub struct Checkpoints {
     /// Take a checkpoint this often, such as 30s; the job then outlives the node where it runs
-    #[arg(short = 'A', long, value_name = "DUR", value_parser = interval, conflicts_with = "spread")]
+    #[arg(short = 'A', long, value_name = "DUR", value_parser = interval)]
     checkpoint_every: Option<Duration>,
     /// How many checkpoints stay [default: 2]
     #[arg(short = 'N', long, value_name = "N", requires = "checkpoint_every")]
@@ -40,6 +40,9 @@ pub struct Checkpoints {
     /// With -R: let a job that had begun to read a pipe read on from this standard input
     #[arg(long, requires = "restore")]
     new_input: bool,
+    /// The job's keeper starts it again, and tells of that.
+    #[arg(skip)]
+    is_restart: bool,
     /// Show what a checkpoint holds
     #[arg(short = 'I', long, value_name = "IMAGE", conflicts_with_all = ["command", "restore"])]
     inspect: Option<PathBuf>,
@@ -124,11 +127,26 @@ impl Checkpoints {
             let why = format!("the checkpoint {} cannot be read: {error}", image.display());
             return Err(failed(&why, "see `mosctl checkpoints list`"));
         }
-        let options = [(self.changed_files, "--changed-files"), (self.new_input, "--new-input")];
+        let options = [
+            (self.changed_files, "--changed-files"),
+            (self.new_input, "--new-input"),
+            (self.is_restart, "--quiet"),
+        ];
         let options = options.into_iter().filter_map(|(is_given, option)| is_given.then_some(option));
         let words =
             ["restore", "--truncate-outputs", "--own-pids-if-taken"].into_iter().chain(options).chain(["--"]);
         migckpt(&words.collect::<Vec<_>>(), image)
+    }
+
+    /// The command with which the job's keeper starts it again.
+    pub fn restart_from(&mut self, checkpoint: PathBuf) -> Result<Vec<OsString>, ApiError> {
+        (self.restore, self.is_restart) = (Some(checkpoint), true);
+        (self.changed_files, self.new_input) = (false, false);
+        self.restoration()
+    }
+
+    pub fn restarts_anywhere(&self) -> bool {
+        self.restart == Some(Restart::Anywhere)
     }
 
     /// Starts the process that runs beside a job whose checkpoints go to a bucket, or which other nodes may take over. That
@@ -140,8 +158,7 @@ impl Checkpoints {
         socket: &Path,
     ) -> Result<(), ApiError> {
         let url = checkpoints::bucket(self.checkpoint_to.as_deref());
-        let lease =
-            (self.restart == Some(Restart::Anywhere)).then(|| patience.unwrap_or(LEASE).max(SHORTEST_LEASE));
+        let lease = self.restarts_anywhere().then(|| patience.unwrap_or(LEASE).max(SHORTEST_LEASE));
         if url.is_none() && lease.is_none() {
             return Ok(());
         }
@@ -207,7 +224,7 @@ impl Checkpoints {
             eprintln!("  next: start it without, by `{fd}<&-` at the end of the command");
         }
         let (keep, restarts) = (self.keep.unwrap_or(2), self.restart != Some(Restart::Never));
-        let is_portable = named == self.checkpoint_to.as_deref() && self.restart != Some(Restart::Anywhere);
+        let is_portable = named == self.checkpoint_to.as_deref() && !self.restarts_anywhere();
         Ok(Some(Checkpointing {
             every_ms: every.as_millis() as u64,
             keep,

@@ -56,6 +56,10 @@ fn open(path: &Path) -> Result<File, ApiError> {
 }
 
 impl Detach {
+    pub fn is_wanted(&self) -> bool {
+        self.detach
+    }
+
     /// Forks, if the job is to be detached.
     pub fn begin(&self) -> Result<Part, ApiError> {
         if !self.detach {

@@ -3,12 +3,13 @@
 //! The program registers its own process with the daemon and executes the command: the job is the caller's child, with
 //! everything that a child inherits. The daemon sees the exec as the end of the connection.
 //!
-//! Nothing of mosrun is left in the job: no descriptor, no signal disposition or mask, no thread.
+//! Nothing of mosrun is left in the job: no descriptor, no signal disposition or mask, no thread. Only a spread job with
+//! checkpoints has it as its parent ([`keeper`]).
 
 #![forbid(unsafe_code)]
 
 use api::client::Client;
-use api::{ApiError, ErrorKind, JobSpec, Request, Response, is_job_name, shortened_command};
+use api::{ApiError, Checkpointing, ErrorKind, JobSpec, Request, Response, is_job_name, shortened_command};
 use clap::{CommandFactory, Parser};
 use command_line::{output, quantity};
 use detach::{Detached, Part};
@@ -27,6 +28,7 @@ use std::time::Duration;
 
 mod checkpoints;
 mod detach;
+mod keeper;
 mod mpi;
 
 /// Exit code if mosrun itself fails.
@@ -113,6 +115,26 @@ fn job_name(text: &str) -> Result<String, String> {
     }
 }
 
+impl Args {
+    /// Leaves a keeper behind if the job needs one. That comes back here for each restart.
+    fn keep(&mut self, wishes: Option<Checkpointing>) -> Result<Option<Checkpointing>, ApiError> {
+        let Some(kept) = wishes.as_ref().filter(|_| self.spread) else { return Ok(wishes) };
+        let refuse = |why, next| Err(output::error(ErrorKind::Usage, "nothing was started", why, next));
+        if self.detach.is_wanted() {
+            let next = "detach that one: mosrun --detach -h mosrun --spread -A …";
+            return refuse("a spread job with checkpoints needs a mosrun as its parent", next);
+        }
+        if self.checkpoints.restarts_anywhere() {
+            let next = "leave out `--restart anywhere`; if home dies, `mosrun -R` goes on with the job";
+            return refuse("only its home starts a spread job again", next);
+        }
+        if let Some(checkpoint) = keeper::keep(kept)? {
+            (self.command, self.best, self.on) = (self.checkpoints.restart_from(checkpoint)?, false, None);
+        }
+        Ok(wishes)
+    }
+}
+
 /// Entry point of `mosrun`. Returns only if the command could not be run.
 pub fn main() -> ExitCode {
     let mut args: Args = command_line::arguments::parse();
@@ -130,6 +152,10 @@ pub fn main() -> ExitCode {
         let error = output::error(ErrorKind::Usage, "nothing was started", "there is no command", next);
         return output::fail("mosrun", &error);
     }
+    let wishes = match args.checkpoints.wishes().and_then(|wishes| args.keep(wishes)) {
+        Ok(wishes) => wishes,
+        Err(error) => return fail(None, (FAILED, error)),
+    };
     let detached = match args.detach.begin() {
         Ok(Part::Job(detached)) => detached,
         Ok(Part::Parent(status)) => return status,
@@ -143,7 +169,7 @@ pub fn main() -> ExitCode {
     };
     let scratch = made.map(api::jobs::scratch);
     // The connection stays open until the exec closes it: the daemon waits for that end.
-    let _client = match register(&args, detached.as_ref().map(|job| job.number), made) {
+    let _client = match register(&args, wishes, detached.as_ref().map(|job| job.number), made) {
         Ok(client) => client,
         Err(error) if args.fallback && matches!(error.kind, ErrorKind::Failed | ErrorKind::NodeDown) => {
             warn(&format!("running plainly, it will not migrate: {}: {}", error.what, error.why));
@@ -182,7 +208,12 @@ fn identity(stream: impl AsFd) -> Option<(u64, u64)> {
 }
 
 /// Makes this process a job. Returns the connection, unless the process has moved to its node already.
-fn register(args: &Args, number: Option<u64>, scratch: Option<u64>) -> Result<Option<Client>, ApiError> {
+fn register(
+    args: &Args,
+    wishes: Option<Checkpointing>,
+    number: Option<u64>,
+    scratch: Option<u64>,
+) -> Result<Option<Client>, ApiError> {
     let (name, its_scratch) = args.checkpoints.restored(args.command.last());
     let spec = JobSpec {
         name: args.job.clone().or(name),
@@ -203,7 +234,7 @@ fn register(args: &Args, number: Option<u64>, scratch: Option<u64>) -> Result<Op
         command: shortened_command(args.command.iter().map(|word| word.to_string_lossy().into_owned())),
         stderr: identity(std::io::stderr()),
         stdin_and_stdout: [identity(std::io::stdin()), identity(std::io::stdout())],
-        checkpoints: args.checkpoints.wishes()?,
+        checkpoints: wishes,
         address: args.address.map(|ip| ip.to_canonical()),
     };
     let mut client = args.socket.connect()?;
@@ -325,7 +356,6 @@ mod tests {
             "mosrun -J 12 ls",
             "mosrun --max-downtime soon ls",
             "mosrun -A 0 ls",
-            "mosrun -A 1m --spread ls",
             "mosrun -A 1m -N 0 ls",
             "mosrun -C /x ls",
             "mosrun --restart on-node-loss ls",

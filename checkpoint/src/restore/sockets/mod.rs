@@ -12,6 +12,8 @@ mod options;
 mod queues;
 mod unix;
 
+pub use internet::port_of_ended_connection;
+
 use super::cleanup::Cleanup;
 use super::{RestoreError, shell};
 use crate::holder::Held;

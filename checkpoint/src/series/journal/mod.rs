@@ -17,10 +17,12 @@
 //! | this one | the format, and its writer |
 //! | `header` | what tells that entries are missing |
 //! | `read` | reads generations |
+//! | `overlap` | names that both the watcher and shepherds have noted |
 //! | `review`, `scan` | decide whether the files can be as they were |
 //! | `undo` | takes their changes back |
 
 mod header;
+mod overlap;
 mod read;
 mod review;
 mod scan;
@@ -40,6 +42,7 @@ use crate::image::codec;
 use header::Live;
 use linux::recorder::Label;
 use nix::sys::stat::FileStat;
+use nix::time::{ClockId, clock_gettime};
 use serde::{Deserialize, Serialize};
 use std::ffi::OsString;
 use std::io;
@@ -48,13 +51,14 @@ use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::Ordering::SeqCst;
+use std::time::Duration;
 
 const FORMAT: u32 = 2;
 const HEADER: usize = 28;
 /// Most bytes of one entry.
 pub const MOST_BYTES: u64 = 1 << 20;
 /// How often the watcher looks for files that a job has opened for writing.
-pub const OPEN_FILES_EVERY: std::time::Duration = std::time::Duration::from_millis(800);
+pub const OPEN_FILES_EVERY: Duration = Duration::from_millis(800);
 
 /// Device and inode number.
 pub type FileId = (u64, u64);
@@ -241,6 +245,15 @@ pub enum Entry {
     Unwatched(Option<Vec<OsString>>),
     /// The job has written in these folders before.
     Folders(Vec<OsString>),
+    /// The time of the next notes on home's monotonic clock. It orders the changes of processes that are away side by side.
+    Time(Duration),
+}
+
+impl Entry {
+    /// The [`Entry::Time`] of this moment.
+    pub fn now() -> Entry {
+        Entry::Time(clock_gettime(ClockId::CLOCK_MONOTONIC).map(Duration::from).unwrap_or_default())
+    }
 }
 
 /// The key of one shepherd's signatures. It also gives its journals their names.

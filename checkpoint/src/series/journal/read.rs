@@ -15,6 +15,7 @@ use std::os::fd::RawFd;
 use std::os::unix::fs::FileExt;
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::time::Duration;
 
 /// Bytes in the file of a generation: their place and their number.
 #[derive(Debug, Clone)]
@@ -25,6 +26,14 @@ impl Stored {
         let mut bytes = vec![0; self.2];
         self.0.read_exact_at(&mut bytes, self.1).map(|()| bytes)
     }
+}
+
+/// What is kept with a note.
+#[derive(Debug, Clone)]
+pub(super) struct Kept {
+    pub bytes: Stored,
+    /// See [`Entry::Time`].
+    pub time: Duration,
 }
 
 /// Bytes that have passed through one end of a pipe.
@@ -53,10 +62,10 @@ pub struct PipeLog {
 
 #[derive(Default)]
 pub(super) struct Generation {
-    pub notes: Vec<(Note, Stored)>,
+    pub notes: Vec<(Note, Kept)>,
     pub touched: Vec<Touched>,
     /// The notes of a change whose end is missing, and the name that it takes from a file.
-    pub pending: Vec<(Note, Stored)>,
+    pub pending: Vec<(Note, Kept)>,
     pub takes: Option<(OsString, FileId)>,
     pub path: PathBuf,
     /// `None`: the generation has format 1, and no header.
@@ -73,6 +82,19 @@ pub(super) struct Generation {
     pub stays: Vec<PathBuf>,
     pub unwatched: Vec<Option<Vec<OsString>>>,
     pub folders: Vec<PathBuf>,
+}
+
+impl Generation {
+    /// Whether a shepherd has written it.
+    pub fn is_of_stay(&self) -> bool {
+        self.origin.as_ref().is_some_and(|origin| origin.is_ahead)
+    }
+
+    /// Whether shepherds of one home have written both, perhaps at the same time.
+    pub fn is_beside(&self, other: &Generation) -> bool {
+        let [ours, theirs] = [self, other].map(|one| one.origin.as_ref().map(|origin| &origin.boot_id));
+        self.is_of_stay() && other.is_of_stay() && ours == theirs
+    }
 }
 
 /// The changes of a job since a checkpoint.
@@ -162,6 +184,7 @@ impl Journal {
             _ => return Err(lacking()),
         }
 
+        let mut time = Duration::ZERO;
         while let Some((entry, length)) = entries.next()? {
             let stored = Stored(Arc::clone(&file), entries.at - length as u64, length);
             self.is_passing = entry == Entry::Passes;
@@ -179,8 +202,9 @@ impl Journal {
                     Some(known) => *known = touched,
                     None => generation.touched.push(touched),
                 },
-                Entry::Note(note) => generation.notes.push((note, stored)),
-                Entry::Pending(note) => generation.pending.push((note, stored)),
+                Entry::Time(now) => time = now,
+                Entry::Note(note) => generation.notes.push((note, Kept { bytes: stored, time })),
+                Entry::Pending(note) => generation.pending.push((note, Kept { bytes: stored, time })),
                 Entry::Takes(path, id) => generation.takes = Some((path, id)),
                 Entry::Read(pipe) => self.pipes.entry(pipe).or_default().read.0.push(stored),
                 Entry::Written(pipe) => self.pipes.entry(pipe).or_default().written.0.push(stored),

@@ -4,6 +4,7 @@
 //! the stays that have followed it.
 
 use super::header::{BEAT, BEATS_FOR_SYNC};
+use super::overlap;
 use super::read::{Generation, Journal};
 use super::scan::{self, Gap};
 use super::{
@@ -87,9 +88,7 @@ impl Review {
         let mut stays: BTreeSet<PathBuf> = at_home.iter().flat_map(|one| one.stays.clone()).collect();
         let mut generations = review.chain(away, &stays, running)?;
         // The whole job was away at the checkpoint, and has never come home.
-        let ended_away = generations
-            .last()
-            .is_some_and(|last| !last.is_ended && last.origin.as_ref().is_some_and(|it| it.is_ahead));
+        let ended_away = generations.last().is_some_and(|last| !last.is_ended && last.is_of_stay());
         // A stay at another home has stays of its own.
         let mut left = Vec::from_iter(at_home.into_iter().rev());
         while let Some(one) = left.pop() {
@@ -105,6 +104,7 @@ impl Review {
         review.journal.generations = generations;
         let gaps = review.gaps(checkpoint, ended_away);
         let scratch = manifest.scratch.as_deref().filter(|scratch| review.leave_out(scratch));
+        overlap::prefer_wholes(&mut review.journal.generations, &review.marked);
         review.judge_notes();
         review.look_into(&gaps, images);
         review.obstacles.retain(|path, _| scratch.is_none_or(|scratch| !path.starts_with(scratch)));

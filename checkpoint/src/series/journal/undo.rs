@@ -1,7 +1,7 @@
 //! Takes changes back, from the last to the first. A file that others have changed meanwhile is left as it is, and
 //! named.
 
-use super::read::{Generation, Stored};
+use super::read::{Generation, Kept, Stored};
 use super::{Attributes, Contents, FileId, Journal, Note, PipeLog, Touched, Undo, UserIds, Version};
 use nix::errno::Errno;
 use nix::fcntl::{AT_FDCWD, AtFlags, OFlag, RenameFlags, open, openat, renameat2};
@@ -16,6 +16,7 @@ use std::os::fd::{AsFd, AsRawFd, OwnedFd, RawFd};
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::{FileExt, OpenOptionsExt, symlink};
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 /// A new file that was written so many seconds after the journal has been changed by others.
 const LATER: i64 = 2;
@@ -48,7 +49,7 @@ impl Journal {
     /// Takes the changes back. `wanted`: files that are to be in [`Undone::made_again`] if they were removed. `assume`
     /// makes this thread act for a person or, given `None`, for itself.
     pub fn undo(
-        self,
+        mut self,
         mut wanted: HashSet<FileId>,
         assume: &mut dyn FnMut(Option<UserIds>),
     ) -> io::Result<Undone> {
@@ -61,11 +62,24 @@ impl Journal {
         let mut undoing =
             Undoing { assume, descriptors, left_at: self.left_at, ids, earlier_ids, wanted, places };
         let mut undone = Undone { pipes: self.pipes, ..Undone::default() };
-        for mut generation in self.generations.into_iter().rev() {
-            undoing.settle(&mut generation);
-            let mut files: Vec<_> = generation.touched.into_iter().map(|touched| (touched, false)).collect();
-            for (note, stored) in generation.notes.iter().rev() {
-                match undoing.undo(note, stored, &mut files) {
+        // The names at which older files have stayed.
+        let mut stranded: Vec<&Path> = Vec::new();
+        for together in self.generations.chunk_by_mut(Generation::is_beside).rev() {
+            together.iter_mut().for_each(|generation| undoing.settle(generation));
+            let unfound =
+                |one: &Generation| Vec::from_iter(one.touched.iter().map(|&touched| (touched, false)));
+            let mut files: Vec<_> = together.iter().map(unfound).collect();
+            for (writer, (note, kept)) in in_order(together).rev() {
+                let outcome = match note.undo {
+                    Undo::Discard if stranded.iter().any(|name| name.starts_with(&note.path)) => {
+                        Err(io::Error::other("it holds an older file, which could not be moved back"))
+                    }
+                    _ => undoing.undo(note, &kept.bytes, &mut files[writer]),
+                };
+                if let (Undo::Rename(name, _), Err(_)) = (&note.undo, &outcome) {
+                    stranded.push(Path::new(name));
+                }
+                match outcome {
                     Ok(()) => undone.changes += 1,
                     // A file without a name has ended with its writer. The checkpoint has its contents.
                     Err(error)
@@ -80,6 +94,21 @@ impl Journal {
         }
         Ok(Undone { made_again: undoing.places, ..undone })
     }
+}
+
+/// The notes of generations in the order of their changes, each with the place of its generation.
+fn in_order(generations: &[Generation]) -> impl DoubleEndedIterator<Item = (usize, &(Note, Kept))> {
+    let mut all = Vec::new();
+    for (writer, generation) in generations.iter().enumerate() {
+        let mut time = Duration::ZERO;
+        for note in &generation.notes {
+            // A pending note follows younger ones of its request.
+            time = time.max(note.1.time);
+            all.push((time, writer, note));
+        }
+    }
+    all.sort_by_key(|(time, ..)| *time);
+    all.into_iter().map(|(_, writer, note)| (writer, note))
 }
 
 /// A touched file, and whether it was found as the job has left it.

@@ -5,7 +5,7 @@ use crate::job::deputies::{Member, end_deputy};
 use crate::job::{Event, Place, notice, whole_job};
 use checkpoint::deputy::Locks;
 use checkpoint::tracee::goes_on;
-use std::os::fd::{AsFd, OwnedFd};
+use std::os::fd::AsFd;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 use wire::control::Fate;
@@ -88,6 +88,12 @@ impl Home {
         true
     }
 
+    /// The first process of the job, unless it has ended.
+    pub fn living_first(&self) -> Option<i32> {
+        let (first, end) = self.first.as_ref()?;
+        (linux::fd::events_now(end.as_fd(), libc::POLLIN as u16) == Ok(0)).then_some(*first)
+    }
+
     /// Gives up a process whose only copy is lost. Its deputy ends with a status of its own.
     pub fn give_up(&mut self, detail: &str) {
         let Place::Away(away) = std::mem::replace(&mut self.job.place, Place::Gone) else { return };
@@ -96,11 +102,15 @@ impl Home {
         // A host that is still there throws its guests away.
         away.host.link.close();
 
-        notice::lost(self.job.top.pid, self.job.args.stderr, detail, self.resources.checkpoints.advice());
-        let lives =
-            |(_, end): &&(i32, OwnedFd)| linux::fd::events_now(end.as_fd(), libc::POLLIN as u16) == Ok(0);
-        let lost_job =
-            whole_job::end(self.first.as_ref().filter(lives).map(|(first, _)| *first), &away.pids());
+        let first = self.living_first();
+        notice::lost(
+            self.job.top.pid,
+            first,
+            self.job.args.stderr,
+            detail,
+            self.resources.checkpoints.advice(),
+        );
+        let lost_job = whole_job::end(first, &away.pids());
         // Children end first: nobody can then wait for a child that only seems to live.
         for member in away.members.into_iter().rev() {
             end_deputy(member.deputy, libc::W_EXITCODE(api::LOST.into(), 0));

@@ -2,6 +2,7 @@
 //!
 //! A killed process says nothing itself, and a pipeline with a missing member would end as if all were well.
 
+use crate::ledger::{Ledger, Line};
 use linux::fd::copy_of;
 use nix::errno::Errno;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
@@ -29,11 +30,15 @@ pub fn parse(text: &str) -> Result<FileId, String> {
 
 /// Tells the user that a guest is lost, and why. Must be called before its deputy is ended, as the message
 /// goes to the deputy's descriptor 2. `stderr`: the file that the job began with. Any other file there,
-/// unless it is a terminal, may be one that the program has opened itself, and is not written to.
-pub fn lost(pid: i32, stderr: Option<FileId>, why: &str, advice: Option<String>) {
+/// unless it is a terminal, may be one that the program has opened itself, and is not written to. The message then goes to
+/// `first`, the first process of the job. If the job has a keeper, that one is told.
+pub fn lost(pid: i32, first: Option<i32>, stderr: Option<FileId>, why: &str, advice: Option<String>) {
+    if first.and_then(Ledger::of_job).is_some_and(|ledger| ledger.add(&Line::Loss(why.into())).is_ok()) {
+        return;
+    }
     let usual = "start it again; `mosctl nodes` tells which nodes are up; `mosrun -A 30s` keeps a job through such a loss";
     let next = advice.as_deref().unwrap_or(usual);
-    tell(pid, stderr, &format!("is lost, and was ended\n  why:  {why}\n  next: {next}"));
+    tell_through(first, pid, stderr, &format!("is lost, and was ended\n  why:  {why}\n  next: {next}"));
 }
 
 /// A function that tells of each file to which a write has failed after its guest had gone on.
@@ -59,9 +64,14 @@ pub fn go_on_from(path: &Path) -> String {
 
 /// Tells the user what has become of a process. Its program is named, as it may be one member of a pipeline.
 pub fn tell(pid: i32, stderr: Option<FileId>, news: &str) {
+    tell_through(None, pid, stderr, news);
+}
+
+fn tell_through(other: Option<i32>, pid: i32, stderr: Option<FileId>, news: &str) {
     let name = linux::proc::read(pid, "comm").unwrap_or_default();
     let name = String::from_utf8_lossy(name.trim_ascii_end()).escape_debug().to_string();
-    if let Err(error) = write(pid, stderr, &format!("mosrun: process {pid} ({name}) {news}\n")) {
+    let write = |through| write(through, stderr, &format!("mosrun: process {pid} ({name}) {news}\n"));
+    if let Err(error) = write(pid).or_else(|error| other.map_or(Err(error), write)) {
         tracing::warn!(pid, %error, "its user was not told");
     }
 }
@@ -74,6 +84,10 @@ fn write(pid: i32, known: Option<FileId>, text: &str) -> io::Result<()> {
         return Err(io::Error::other("its standard error is not what it was in the beginning"));
     }
     let kind = SFlag::from_bits_truncate(found.st_mode) & SFlag::S_IFMT;
+    if let Some(ledger) = (kind == SFlag::S_IFIFO).then(|| Ledger::of_job(pid)).flatten() {
+        // The keeper would take the message for output that the job writes again.
+        file = copy_of(ledger.keeper(), 2)?.into();
+    }
     if kind != SFlag::S_IFREG {
         // A terminal may be held up (Ctrl-S), and a pipe may be full. The message is short enough to go whole
         // into whatever has room.
@@ -106,7 +120,7 @@ mod tests {
             std::thread::yield_now();
         }
         assert!(write(pid, None, "x").is_err() && write(pid, Some((id.0, id.1 + 1)), "x").is_err());
-        lost(pid, Some(id), "n2 was lost", None);
+        lost(pid, None, Some(id), "n2 was lost", None);
         child.kill().and_then(|()| child.wait()).expect("ends");
         let said = std::fs::read_to_string(&path).expect("is there");
         assert!(

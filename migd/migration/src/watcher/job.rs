@@ -6,6 +6,7 @@ use super::input::Pipe;
 use super::mounts::Mounts;
 use super::names::Names;
 use super::{Marked, Question};
+use crate::ledger::Ledger;
 use checkpoint::cli::handover::restorers;
 use checkpoint::image::streams::Input;
 use checkpoint::series::journal::{self, Entry, Origin, Secret, Writer};
@@ -13,7 +14,7 @@ use checkpoint::series::store::{self, Checkpoint};
 use linux::rights::with_capabilities;
 use nix::sys::socket::getsockopt;
 use nix::sys::socket::sockopt::PeerCredentials;
-use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::ffi::OsString;
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
@@ -46,7 +47,7 @@ pub fn start(
     Thread::start("job", move |told, has_lost| {
         let job = Job {
             processes,
-            shepherd: None,
+            shepherds: HashSet::new(),
             is_taken_over,
             restorers: Vec::new(),
             pipe,
@@ -74,8 +75,8 @@ struct Generation {
 
 struct Job {
     processes: Processes,
-    /// The process that changes files for those that are away, and keeps a journal of its own.
-    shepherd: Option<i32>,
+    /// The processes that change files for those that are away, and keep journals of their own.
+    shepherds: HashSet<i32>,
     is_taken_over: bool,
     /// The processes of a restore that waited for the job at its last mark. They hold the journal of an earlier series, which is no
     /// file of the job's.
@@ -145,7 +146,7 @@ impl Job {
 
     fn answer(&mut self, question: Question, stream: &UnixStream) -> io::Result<()> {
         if !matches!(question, Question::Follow(_) | Question::GoOn(..)) {
-            self.shepherd = Some(getsockopt(stream, PeerCredentials)?.pid());
+            self.shepherds.insert(getsockopt(stream, PeerCredentials)?.pid());
         }
         let answer = match question {
             Question::Follow(_) => serde_json::to_vec(&()),
@@ -207,7 +208,9 @@ impl Job {
         self.write(sums.chain([Entry::Folders(folders.into_iter().collect())]));
         let pids = Vec::from_iter(self.processes.all());
         let input = self.pipe.as_ref().map(|pipe| with_capabilities(|| pipe.state(&pids)));
-        self.marked = Some((self.secret.name(self.marks), input.unwrap_or_default()));
+        let journal = self.secret.name(self.marks);
+        with_capabilities(|| Ledger::of_job(self.processes.first).map(|ledger| ledger.note_mark(&journal)));
+        self.marked = Some((journal, input.unwrap_or_default()));
         Ok(())
     }
 
@@ -230,7 +233,7 @@ impl Job {
             self.restorers.clone()
         };
         for event in batch.events.iter().filter(|event| !is_full && !restorers.contains(&event.pid)) {
-            let (is_own, is_shepherds) = (self.processes.has(event.pid), self.shepherd == Some(event.pid));
+            let (is_own, is_shepherds) = (self.processes.has(event.pid), self.shepherds.contains(&event.pid));
             let is_near = |(folder, _): &(Inode, _)| self.folders.has(folder) || self.names.has_made(folder);
             if !is_own && !is_shepherds && !event.entry.as_ref().is_some_and(is_near) {
                 continue;
@@ -239,12 +242,13 @@ impl Job {
             let changed = path.as_deref().filter(|path| !path.starts_with(&self.destination.folder));
             match changed {
                 _ if is_own => self.names.own(event, path.as_deref()),
-                Some(path) if is_shepherds => drop(self.names.saved.take(path)),
+                _ if is_shepherds && changed == path.as_deref() => self.names.of_shepherd(event, changed),
                 Some(path) => self.names.foreign(event, path),
                 None => {}
             }
             changed.filter(|_| is_own || is_shepherds).inspect(|path| self.note_written(path));
         }
+        batch.forks.iter().for_each(|fork| _ = self.shepherds.remove(&fork.child));
         if self.generation.is_some() && self.looked.elapsed() >= journal::OPEN_FILES_EVERY {
             self.note_open_files();
         }

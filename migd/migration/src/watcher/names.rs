@@ -8,6 +8,8 @@
 //! | the same, but some file loses a link before the rename ends (`fsnotify_move`) | it has replaced a file |
 //! | it is a further link of an older file | changes through it would be that file's |
 //! | it is written, removed or renamed | old. It can be put back if it was [saved](super::saved) |
+//!
+//! A shepherd notes the changes of its guests itself. Such a name gets a note here only when another part of the job changes it too.
 
 use super::events::{CONTENTS, Event, Inode};
 use super::saved::Saved;
@@ -34,6 +36,13 @@ pub struct Names {
     /// By PIDs: the files whose renames to new names may not have ended, and the older file whose links have just changed.
     renames: HashMap<i32, Vec<(Inode, PathBuf)>>,
     relinked: HashMap<i32, Inode>,
+    away: HashMap<PathBuf, Away>,
+}
+
+/// The first change of a name, which a shepherd has made.
+struct Away {
+    shepherd: i32,
+    is_new: bool,
 }
 
 impl Names {
@@ -43,7 +52,7 @@ impl Names {
     }
 
     pub fn count(&self) -> usize {
-        self.noted.len() + self.changed.len() + self.made.len()
+        self.noted.len() + self.changed.len() + self.made.len() + self.away.len()
     }
 
     pub fn has_made(&self, file: &Inode) -> bool {
@@ -67,22 +76,56 @@ impl Names {
         }
     }
 
-    /// Takes an event of the job's. `path`: that of its entry.
-    pub fn own(&mut self, event: &Event, path: Option<&Path>) {
-        let older = event.file.clone().filter(|file| !self.made.contains(file));
-        let changes_links = event.has(libc::FAN_ATTRIB) && (path.is_none() || event.has(libc::FAN_ONDIR));
-        if let Some(older) = older.as_ref().filter(|_| changes_links) {
+    /// The file of an event, unless the job has made it. Notes a change of its links.
+    fn older(&mut self, event: &Event, path: Option<&Path>) -> Option<Inode> {
+        let older = event.file.clone().filter(|file| !self.made.contains(file))?;
+        if event.has(libc::FAN_ATTRIB) && (path.is_none() || event.has(libc::FAN_ONDIR)) {
             for (_, name) in self.renames.remove(&event.pid).unwrap_or_default() {
                 self.refuse(&name, "the job has replaced it, and there is no copy");
             }
             self.relinked.insert(event.pid, older.clone());
         }
+        Some(older)
+    }
+
+    /// Takes an event of a shepherd of the job's.
+    pub fn of_shepherd(&mut self, event: &Event, path: Option<&Path>) {
+        let older = self.older(event, path);
+        let Some(path) = path else { return };
+        self.take_from_shepherd(path, Some(event.pid));
+        let is_made =
+            event.has(libc::FAN_CREATE) && (older.is_none() || self.relinked.remove(&event.pid) != older);
+        self.made.extend(event.file.clone().filter(|_| is_made));
+        if !self.is_new(path) && !self.noted.contains_key(path) {
+            self.away.entry(path.into()).or_insert(Away { shepherd: event.pid, is_new: is_made });
+        }
+    }
+
+    /// Notes how a name was at the mark, if a shepherd has changed it, and now `other` does: another shepherd, or a process at home.
+    fn take_from_shepherd(&mut self, path: &Path, other: Option<i32>) {
+        let first = |path: &Path| self.away.get(path).filter(|first| Some(first.shepherd) != other);
+        if self.is_new(path) || self.noted.contains_key(path) {
+            return;
+        }
+        if let Some(new) = path.ancestors().filter(|above| first(above).is_some_and(|it| it.is_new)).last() {
+            self.note(new, (Undo::Discard, Vec::new()));
+        } else if first(path).is_some()
+            && let Some(copy) = self.saved.take_copy(path)
+        {
+            self.note(path, copy);
+        }
+    }
+
+    /// Takes an event of the job's. `path`: that of its entry.
+    pub fn own(&mut self, event: &Event, path: Option<&Path>) {
+        let older = self.older(event, path);
         if let Some(renames) = self.renames.get_mut(&event.pid).filter(|_| event.has(libc::FAN_MOVE_SELF)) {
             renames.retain(|(file, _)| Some(file) != event.file.as_ref());
         }
         let Some(path) = path.filter(|_| event.mask & !(libc::FAN_MOVE_SELF | libc::FAN_ONDIR) != 0) else {
             return;
         };
+        self.take_from_shepherd(path, None);
         let leaves = event.has(libc::FAN_DELETE | libc::FAN_MOVED_FROM);
         if event.has(libc::FAN_CREATE) {
             if older.is_some() && self.relinked.remove(&event.pid) == older {
@@ -102,7 +145,7 @@ impl Names {
         if event.has(libc::FAN_MOVED_FROM) && event.has(libc::FAN_ONDIR) && older.is_some() {
             self.refuse(path, "the job has renamed this folder");
         } else if leaves && !self.is_new(path) && !self.noted.contains_key(path) {
-            match self.saved.take(path).filter(|(undo, _)| matches!(undo, Undo::Restore(_))) {
+            match self.saved.take_copy(path) {
                 Some(way_back) => self.note(path, way_back),
                 None => self.refuse(path, "the job has removed or renamed it, and there is no copy"),
             }
@@ -116,6 +159,10 @@ impl Names {
         if self.is_new(path) || self.noted.contains_key(path) {
             return false;
         }
+        if self.away.contains_key(path) {
+            self.refuse(path, "the job has replaced it, and there is no copy");
+            return false;
+        }
         let way_back = self.saved.take(path);
         let is_new = way_back.is_none();
         self.note(path, way_back.unwrap_or((Undo::Discard, Vec::new())));
@@ -124,6 +171,7 @@ impl Names {
 
     /// Notes that the job has had a file open for writing, or has changed its attributes.
     pub fn written(&mut self, path: &Path) {
+        self.take_from_shepherd(path, None);
         if self.is_new(path) || self.noted.contains_key(path) {
             return;
         }
@@ -144,9 +192,13 @@ impl Names {
     /// Takes an event of another process.
     pub fn foreign(&mut self, event: &Event, path: &Path) {
         self.saved.take(path);
-        if event.has(CONTENTS | libc::FAN_CREATE | libc::FAN_MOVED_TO)
-            && (self.is_new(path) || self.noted.contains_key(path))
-        {
+        if !event.has(CONTENTS | libc::FAN_CREATE | libc::FAN_MOVED_TO) {
+            return;
+        }
+        for above in path.ancestors() {
+            self.away.get_mut(above).into_iter().for_each(|first| first.is_new = false);
+        }
+        if self.is_new(path) || self.noted.contains_key(path) {
             self.refuse(path, "others have changed it too");
         }
     }

@@ -65,6 +65,11 @@ impl Saved {
         self.marked.remove(path)
     }
 
+    /// Takes the way back to the mark, if that has all of the file.
+    pub fn take_copy(&mut self, path: &Path) -> Option<(Undo, Vec<u8>)> {
+        matches!(self.marked.get(path)?, (Undo::Restore(_), _)).then(|| self.take(path))?
+    }
+
     /// Reads what has changed. `open`: the files that the job has open for writing, and whether for reading too.
     pub fn prepare(&mut self, open: &BTreeMap<PathBuf, bool>) {
         self.read_all(open, READ_AHEAD);

@@ -12,3 +12,4 @@ pub mod homes;
 mod instalments;
 mod rounds;
 pub mod scratch;
+pub mod spread;

@@ -4,6 +4,7 @@
 //! MPI_MOVES=100 MPI_SEED=7 cargo test --release -p systest --test labs mpi::moved_at_random -- --nocapture
 //! ```
 
+use crate::recovery::spread::{await_processes, place_and_save};
 use crate::steps::{as_user, node_of};
 use rand::SeedableRng;
 use rand::rngs::SmallRng;
@@ -143,6 +144,41 @@ fn hpcc_outlives_its_hosts() {
     lab.until("node1", "grep 'Begin of' /srv/jobs/hpccoutf.txt");
     lose_hosts(&lab);
     finish(&lab, job);
+}
+
+/// Starts a spread job with checkpoints, and kills two nodes on which it has ranks. `ranks`: their command.
+fn lose_hosts_of_ranks(lab: &Lab, command: &str, ranks: &str, await_work: impl Fn()) {
+    // Other tests would take the numbers of the ranks' terminals, and a user's restore would wait for the ports of the old ranks.
+    lab.sh(
+        "node1",
+        "mount -t devpts -o ptmxmode=666 devpts /dev/pts && sysctl net.ipv4.tcp_max_tw_buckets=0",
+    )
+    .ok();
+    let (job, mut old) =
+        (start(lab, &format!("--spread -A 1h -C saved --patience 3s {command}")), Vec::new());
+    await_work();
+    for places in [["node2", "node3"], ["node3", "node1"]] {
+        old = await_processes(lab, ranks, 2, &old);
+        place_and_save(lab, &Vec::from_iter(old.iter().copied().zip(places)));
+        lab.verb("kill", &[places[0]]).ok();
+    }
+    await_processes(lab, ranks, 2, &old);
+    finish(lab, job);
+}
+
+#[test]
+fn spread_mpi4py_outlives_the_hosts_of_its_ranks() {
+    let lab = lab_with!("/usr/lib/python3/dist-packages/mpi4py");
+    let command = "env MPI4PY_RC_THREAD_LEVEL=serialized mpiexec.openmpi -n 2 /usr/bin/python3 exchange.py";
+    lose_hosts_of_ranks(&lab, command, "/usr/bin/python3", || drop(await_ranks(&lab, 2)));
+}
+
+#[test]
+fn spread_hpcc_outlives_the_hosts_of_its_ranks() {
+    let lab = lab_with!("/usr/bin/hpcc", "/usr/share/doc/hpcc/examples/_hpccinf.txt");
+    lose_hosts_of_ranks(&lab, "sh hpcc.sh 2000", "hpcc", || {
+        drop(lab.until("node1", "grep 'Begin of' /srv/jobs/hpccoutf.txt"))
+    });
 }
 
 fn one_rank_moves(lab: &Lab, library: &str) -> Running {

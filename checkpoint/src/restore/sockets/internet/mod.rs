@@ -237,6 +237,30 @@ fn taken(image: &SocketImage) -> RestoreError {
     RestoreError::Unfit(format!("the {kind} address {wanted} of one of its sockets is taken{who}"))
 }
 
+/// A port that these sockets need, and that only the remains of ended connections keep from them.
+pub fn port_of_ended_connection(images: &[SocketImage]) -> Option<u16> {
+    let is_taken = |image: &&SocketImage| {
+        let bind = || {
+            let probe = socket::make(image.family, libc::SOCK_STREAM, 0)?;
+            socket::set_option(probe.as_fd(), libc::SOL_SOCKET, libc::SO_REUSEADDR, &1i32.to_ne_bytes())?;
+            socket::bind(probe.as_fd(), &image.name)
+        };
+        (image.listening.is_some() || matches!(image.peer, Peer::Socket(_)))
+            && bind() == Err(Errno::EADDRINUSE)
+    };
+    let taken = images.iter().filter(|image| is_tcp(image)).filter(is_taken);
+    let mut ports: BTreeSet<u16> =
+        taken.filter_map(|image| Some(address::read(&image.name)?.port())).collect();
+    for family in [libc::AF_INET, libc::AF_INET6] {
+        ports.first()?;
+        let all = sock_diag::inet_sockets(family as u8, libc::IPPROTO_TCP as u8).unwrap_or_default();
+        all.iter()
+            .filter(|socket| socket.ino != 0)
+            .for_each(|socket| _ = ports.remove(&socket.local().port()));
+    }
+    ports.first().copied()
+}
+
 /// Removes what ended connections have left at the addresses of the image, as far as that is allowed.
 fn make_way(images: &[SocketImage]) {
     let ports: BTreeSet<u16> = images

@@ -200,7 +200,10 @@ impl Noting<'_> {
     fn add(&mut self, entry: Entry, bytes: &[u8]) -> io::Result<()> {
         self.has_pending |= matches!(entry, Entry::Pending(_));
         let generation = self.generation();
-        generation.notes += usize::from(matches!(entry, Entry::Note(_) | Entry::Pending(_)));
+        if matches!(entry, Entry::Note(_) | Entry::Pending(_)) {
+            generation.notes += 1;
+            generation.writer.add(&Entry::now(), &[])?;
+        }
         if generation.notes > MOST_NOTES {
             return Err(io::Error::other("it has changed too many files"));
         }

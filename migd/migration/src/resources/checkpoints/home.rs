@@ -1,5 +1,6 @@
 //! When a checkpoint is taken, and what follows from it.
 
+use super::failures::AGAIN;
 use super::journals::Journals;
 use super::pins::Marking;
 use super::standby::Standby;
@@ -23,12 +24,6 @@ use wire::session::{CheckpointWish, StepKind};
 
 /// A checkpoint is taken early when the journal has grown by so many bytes.
 const MOST_KEPT: u64 = 256 << 20;
-
-/// Time after which a checkpoint that has failed once is tried again. Most obstacles pass.
-const AGAIN: Duration = Duration::from_secs(1);
-
-/// So many checkpoints in a row have failed when the user is told.
-const FAILURES_TOLD: u32 = 3;
 
 /// Most signals that are kept for a restart.
 const MOST_SIGNALS: usize = 1024;
@@ -108,7 +103,7 @@ impl Checkpoints {
         if job.plan.is_none() && has_much() {
             job.view.iter().for_each(|view| view.journal().give_up("the job has changed too much"));
         }
-        let is_due = |due: Instant| Instant::now() >= due || self.failures == 0 && has_much();
+        let is_due = |due: Instant| Instant::now() >= due || self.failures.are_none() && has_much();
         let due = job.plan.as_ref().filter(|(_, due)| is_due(*due));
         let mut due = due.map(|(plan, _)| (None, plan.destination.clone()));
         let is_there = || job.has_planned_process() && Subject::of(job.args.pid).is_some();
@@ -248,18 +243,12 @@ impl Checkpoints {
     /// Tells the daemon how a checkpoint has ended, and sets the time of the next one.
     fn tell_checkpoint(&mut self, job: &mut Job, id: Option<u64>, result: Result<CheckpointInfo, String>) {
         if let Some((plan, due)) = job.plan.as_mut().filter(|_| id.is_none() || result.is_ok()) {
-            self.failures = if result.is_ok() { 0 } else { self.failures + 1 };
-            let every = Duration::from_millis(plan.every_ms);
-            *due = Instant::now()
-                + if (1..FAILURES_TOLD).contains(&self.failures) { every.min(AGAIN) } else { every };
+            let news = self.failures.note(result.as_ref().err().map(String::as_str));
+            *due = Instant::now() + self.failures.pause(Duration::from_millis(plan.every_ms));
+            news.inspect(|news| notice::tell(job.args.pid, job.args.stderr, news));
         }
         if let Err(why) = &result {
             tracing::info!(pid = job.args.pid, why, "no checkpoint");
-            if id.is_none() && self.failures == FAILURES_TOLD {
-                let next = "it runs on, and is tried again; `mosctl checkpoint PID` tries at once";
-                let news = format!("gets no checkpoints\n  why:  {why}\n  next: {next}");
-                notice::tell(job.args.pid, job.args.stderr, &news);
-            }
         }
         job.daemon.send(&HomeEvent::Checkpointed { id, result });
     }

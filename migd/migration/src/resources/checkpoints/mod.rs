@@ -3,6 +3,7 @@
 //! | file | what |
 //! |---|---|
 //! | `home` | when a checkpoint is taken, and what follows from it |
+//! | `failures` | when it is tried again |
 //! | `here` | checkpoints of processes that are frozen here: at home, or just as they leave |
 //! | `subject` | which processes at home belong into one |
 //! | `writer` | the thread that writes them with their owner's rights |
@@ -13,6 +14,7 @@
 //! | `standby` | the process that does so if the shepherd is killed |
 
 pub mod closes;
+mod failures;
 pub mod here;
 mod home;
 mod journals;
@@ -41,6 +43,7 @@ use wire::control::Destination;
 use writer::Writer;
 
 pub use closes::OnHost;
+pub use failures::Failures;
 
 pub type AtHome = Checkpoints;
 
@@ -92,7 +95,7 @@ pub struct Checkpoints {
     pub point: Option<Point>,
     /// Signals that were passed on to guests, each with the epoch at that time.
     signals: Vec<(u64, i32, SigInfo)>,
-    failures: u32,
+    failures: Failures,
     pub closes: Closes,
     /// Why the guests are lost, until the main loop starts them again.
     pub loss: Option<String>,

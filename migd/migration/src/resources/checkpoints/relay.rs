@@ -53,17 +53,18 @@ pub fn main(args: &RelayArgs) -> anyhow::Result<()> {
 fn relay(way: Way, from: &mut dyn Read, to: &mut dyn Write, mut passed: impl Read) -> io::Result<()> {
     match way {
         Way::Replay => io::copy(&mut passed, to).map(drop)?,
-        Way::Skip => skip(from, to, passed)?,
+        Way::Skip => skip(from, to, &mut passed).map(drop)?,
     }
     io::copy(from, to).map(drop)
 }
 
-fn skip(from: &mut dyn Read, to: &mut dyn Write, mut passed: impl Read) -> io::Result<()> {
+/// Leaves out what had `passed`, and writes the first bytes that are new. Returns whether the input has ended before any.
+pub fn skip(from: &mut dyn Read, to: &mut dyn Write, passed: &mut dyn Read) -> io::Result<bool> {
     let (mut new, mut old, mut line) = (vec![0; STEP], Vec::new(), Vec::new());
     loop {
         let read = from.read(&mut new)?;
         old.clear();
-        passed.by_ref().take(read as u64).read_to_end(&mut old)?;
+        passed.take(read as u64).read_to_end(&mut old)?;
         let same = old.iter().zip(&new).take_while(|(old, new)| old == new).count();
         line.extend_from_slice(&new[..same]);
         line.drain(..line.iter().rposition(|&byte| byte == b'\n').map_or(0, |end| end + 1));
@@ -72,7 +73,7 @@ fn skip(from: &mut dyn Read, to: &mut dyn Write, mut passed: impl Read) -> io::R
             to.write_all(&line)?;
         }
         if same < read || read == 0 {
-            return to.write_all(&new[same..read]);
+            return to.write_all(&new[same..read]).map(|()| read == 0);
         }
     }
 }
@@ -103,7 +104,7 @@ impl Read for Source<'_> {
 }
 
 /// The output, whose description may not wait either.
-struct Sink<'a>(&'a File);
+pub struct Sink<'a>(pub &'a File);
 
 impl Write for Sink<'_> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {

@@ -163,7 +163,7 @@ pub fn pull_the_rest(home: &mut Home, mut pulling: Pulling) -> Option<PulledFigu
 fn end_incomplete(home: &mut Home, detail: &str) {
     tracing::error!(pid = home.job.args.pid, %detail, "a process was lost");
     home.is_lost = true;
-    notice::lost(home.job.top.pid, home.job.args.stderr, detail, None);
+    notice::lost(home.job.top.pid, home.living_first(), home.job.args.stderr, detail, None);
     watchdog::end_with_children(&home.job.pids);
     home.job.place = Place::Gone;
     home.gone(Fate::Lost, detail);
