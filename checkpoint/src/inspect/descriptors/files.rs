@@ -84,12 +84,7 @@ fn read_each(pid: i32, family: &Family) -> io::Result<Vec<Found>> {
 /// Asks `/proc` for those descriptors that the kernel has not described completely.
 fn complete(pid: i32, family: &Family, told: Vec<Descriptor>) -> Vec<Found> {
     let mut files = plain_files::read(pid, &told);
-    let sockets =
-        Vec::from_iter((0..told.len()).filter(|&at| told[at].mode & libc::S_IFMT == libc::S_IFSOCK));
-    if let Ok(pidfd) = fd::pidfd_open(pid) {
-        let found = parallel::over(&sockets, |at| plain_files::socket(&told[at], &pidfd));
-        sockets.into_iter().zip(found).for_each(|(at, file)| files[at] = file);
-    }
+    plain_files::sockets(pid, &told).into_iter().for_each(|(at, file)| files[at] = Some(file));
     let special = told.iter().zip(&files).filter(|(_, file)| file.is_none());
     let special: Vec<i32> = special.map(|(descriptor, _)| descriptor.fd).collect();
     let mut special = read_some(pid, &special, family).into_iter();

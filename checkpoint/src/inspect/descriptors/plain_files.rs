@@ -6,17 +6,20 @@
 
 use super::file_names::is_served;
 use crate::image::{FileKind, OpenFile};
+use crate::inspect::{parallel, sockets};
 use linux::bpf::files::{self, Descriptor};
 use linux::{file_identity, private_fds, statx};
 use nix::fcntl::{OFlag, open};
 use nix::sys::stat::Mode;
+use parking_lot::Mutex;
+use std::collections::BTreeMap;
 use std::ffi::CString;
 use std::fs;
 use std::os::fd::{AsFd, OwnedFd};
 use std::path::Path;
 
 /// With fewer descriptors, loading the BPF program takes longer than asking `/proc`.
-const MANY: usize = 128;
+pub const MANY: usize = 128;
 
 /// File systems that answer without asking another node: ext4, XFS, tmpfs, pseudo-terminals, pipes (linux/magic.h).
 /// For these, stat(2) tells devices and inode numbers as the kernel itself keeps them (`generic_fillattr`, fs/stat.c).
@@ -63,12 +66,29 @@ pub fn read(pid: i32, descriptors: &[Descriptor]) -> Vec<Option<OpenFile>> {
     })
 }
 
-/// The open file of a socket, whose kind only a copy of the descriptor tells. `None` for any other file, and for a socket that is not plain.
-pub fn socket(descriptor: &Descriptor, pidfd: &OwnedFd) -> Option<OpenFile> {
-    (descriptor.mode & libc::S_IFMT == libc::S_IFSOCK && !is_special(descriptor)).then_some(())?;
-    let copy = linux::fd::pidfd_getfd(pidfd.as_fd(), descriptor.fd).ok()?;
-    let link = format!("socket:[{}]", descriptor.ino).into_bytes();
-    Some(described(descriptor, link, crate::inspect::sockets::classify(Some(copy.as_fd()))))
+/// The open files of the plain sockets among these descriptors, each with its place there. Only a copy of a descriptor tells its kind.
+pub fn sockets(pid: i32, descriptors: &[Descriptor]) -> Vec<(usize, OpenFile)> {
+    /// The connections of the last look that has found any, by inode number. A move looks twice, and the second time its server is frozen.
+    /// A socket keeps its kind, and only the words about its state can be old.
+    static CONNECTIONS: Mutex<BTreeMap<u64, FileKind>> = Mutex::new(BTreeMap::new());
+    let Ok(pidfd) = linux::fd::pidfd_open(pid) else { return Vec::new() };
+    let known = CONNECTIONS.lock().clone();
+    let is_plain =
+        |(_, one): &(_, &Descriptor)| one.mode & libc::S_IFMT == libc::S_IFSOCK && !is_special(one);
+    let look = |(at, one): (usize, &Descriptor)| {
+        let classify =
+            || Some(sockets::classify(Some(linux::fd::pidfd_getfd(pidfd.as_fd(), one.fd).ok()?.as_fd())));
+        let kind = known.get(&one.ino).cloned().or_else(classify)?;
+        Some((at, described(one, format!("socket:[{}]", one.ino).into_bytes(), kind)))
+    };
+    let found = parallel::over(&Vec::from_iter(descriptors.iter().enumerate().filter(is_plain)), look);
+    let found = Vec::from_iter(found.into_iter().flatten());
+    let connections = found.iter().filter(|(_, file)| sockets::is_established(&file.kind));
+    let connections = BTreeMap::from_iter(connections.map(|(_, file)| (file.stat.1, file.kind.clone())));
+    if !connections.is_empty() {
+        *CONNECTIONS.lock() = connections;
+    }
+    found
 }
 
 fn is_special(descriptor: &Descriptor) -> bool {

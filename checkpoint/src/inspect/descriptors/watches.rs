@@ -1,5 +1,6 @@
 //! The files that epolls and inotifies watch, and how a restore finds them again.
 
+use super::plain_files;
 use crate::image::{EpollTarget, FileKind, FilesImage, WatchImage};
 use crate::inspect::family::descriptors_of;
 use linux::fd::{copy_of, pidfd_getfd, pidfd_open};
@@ -23,12 +24,16 @@ pub fn epoll(pid: i32, fd: i32, family: &[i32], targets: Vec<(EpollTarget, u64)>
     let mut found = Vec::with_capacity(targets.len());
     // A socket has one open file description, and an inode number of its own. Finding a target by its place makes
     // the kernel go through all targets before it.
-    let same_socket = |(target, ino): &(EpollTarget, u64)| {
-        let found = file_identity::of(Path::new(&format!("/proc/{pid}/fd/{}", target.fd)));
-        *ino != 0 && found.is_ok_and(|found| found.is(libc::S_IFSOCK) && found.ino == *ino)
+    let told = (targets.len() >= plain_files::MANY).then(|| plain_files::look(pid)).flatten();
+    let type_and_inode = |fd: i32| match &told {
+        Some(all) => all.binary_search_by_key(&fd, |one| one.fd).ok().map(|at| (all[at].mode, all[at].ino)),
+        None => {
+            file_identity::of(Path::new(&format!("/proc/{pid}/fd/{fd}"))).ok().map(|it| (it.mode, it.ino))
+        }
     };
-    let are_same_sockets = crate::inspect::parallel::over(&Vec::from_iter(&targets), same_socket);
-    for ((mut target, ino), is_same_socket) in targets.into_iter().zip(are_same_sockets) {
+    for (mut target, ino) in targets {
+        let is_same_socket = type_and_inode(target.fd)
+            .is_some_and(|(mode, found)| (mode & libc::S_IFMT, found) == (libc::S_IFSOCK, ino));
         let which = seen.entry(target.fd).or_default();
         let is = |of: i32, number: i32| {
             kcmp::same_epoll_target((of, number), (pid, fd), target.fd, *which).unwrap_or_else(|errno| {

@@ -6,6 +6,8 @@ use linux::{socket, socket_address as address, xattr};
 use std::ffi::CString;
 use std::os::fd::{AsRawFd, BorrowedFd};
 
+pub const ESTABLISHED: &str = "established TCP connection";
+
 /// Describes a socket, and tells whether an image can have one of its kind.
 pub fn describe(copy: BorrowedFd<'_>) -> (String, bool) {
     let number = |name| socket::number(copy, libc::SOL_SOCKET, name).unwrap_or(-1);
@@ -38,7 +40,7 @@ fn tcp(copy: BorrowedFd<'_>) -> String {
     match (tcp_state(copy), at(socket::peer_name(copy))) {
         (state::LISTEN, _) => format!("TCP socket listening on {local}"),
         (state::ESTABLISHED, Some(remote)) => {
-            format!("established TCP connection to {remote} (from {local})")
+            format!("{ESTABLISHED} to {remote} (from {local})")
         }
         (state::CLOSE, _) => "a TCP socket that is not connected".into(),
         (state, Some(remote)) => format!("TCP socket {local} to {remote} in state {state:02X}"),

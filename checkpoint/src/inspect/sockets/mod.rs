@@ -81,6 +81,11 @@ pub fn classify(copy: Option<BorrowedFd<'_>>) -> FileKind {
     }
 }
 
+/// Whether [`classify`] has found a connection of TCP.
+pub fn is_established(kind: &FileKind) -> bool {
+    matches!(kind, FileKind::Socket { what } if what.starts_with(describe::ESTABLISHED))
+}
+
 /// All sockets at one moment.
 pub struct Sockets {
     unix: BTreeMap<u64, UnixSocket>,
@@ -337,7 +342,9 @@ pub fn blockers(tables: &[(i32, &FilesImage)], family: &Family, rules: Rules) ->
     let mut staying = BTreeSet::new();
     if rules == Rules::Homed {
         staying = sockets.staying(tables);
-        staying.extend(staying::of_internet(tables, &family.relatives, false).iter().map(|one| one.ino));
+        staying.extend(
+            staying::of_internet(tables, &family.relatives, false, |_| false).iter().map(|one| one.ino),
+        );
     }
     for (pid, ino, fd, what) in found.into_iter().filter(|(_, ino, ..)| !staying.contains(ino)) {
         if open.as_ref().is_none_or(|&(of, _)| of != pid) {

@@ -85,11 +85,18 @@ impl Endpoints {
 
 /// The sockets of TCP and UDP that lead from these tables to other processes or machines. These are connections, and listeners that
 /// one of `relatives`, the other processes of the job, has too. Sockets of UDP go along unless a relative has them, or they are bound to a
-/// link. `with_udp`: none of them does that leads to others.
-pub fn of_internet(tables: &[(i32, &FilesImage)], relatives: &[i32], with_udp: bool) -> Vec<Staying> {
-    let mut ours = Vec::new();
+/// link. `with_udp`: none of them does that leads to others. `leads_out`: an earlier look has found that socket connected to another machine.
+pub fn of_internet(
+    tables: &[(i32, &FilesImage)],
+    relatives: &[i32],
+    with_udp: bool,
+    leads_out: impl Fn(u64) -> bool,
+) -> Vec<Staying> {
+    let (mut ours, mut staying) = (Vec::new(), Vec::new());
     for &(pid, files) in tables {
-        let sockets = super::of_table(files);
+        let mut sockets = super::of_table(files);
+        let known = sockets.extract_if(.., |(ino, ..)| leads_out(*ino));
+        staying.extend(known.map(|(ino, fd, _)| Staying { ino, pid, fd, is_of_job: false }));
         if let Some(Ok(pidfd)) = (!sockets.is_empty()).then(|| pidfd_open(pid)) {
             ours.extend(
                 parallel::over(&sockets, |(ino, fd, _)| Endpoints::of(ino, (pid, &pidfd), fd))
@@ -116,11 +123,11 @@ pub fn of_internet(tables: &[(i32, &FilesImage)], relatives: &[i32], with_udp: b
         if own.kind == libc::SOCK_DGRAM {
             let is_scoped =
                 [Some(own.local), own.remote].into_iter().flatten().any(|at| address::is_scoped(at.ip()));
-            let leads_out = || {
+            let has_others = || {
                 own.is_beyond_loopback()
                     || own.remote.is_some_and(|to| serves(own.kind, to, &held) == Ok(true))
             };
-            return (is_scoped || is_shared(own) || with_udp && leads_out()).then_some(is_shared(own));
+            return (is_scoped || is_shared(own) || with_udp && has_others()).then_some(is_shared(own));
         }
         let pair = other_end(own);
         // The two ends of a connection are never parted.
@@ -138,7 +145,8 @@ pub fn of_internet(tables: &[(i32, &FilesImage)], relatives: &[i32], with_udp: b
             _ => own.is_beyond_loopback().then_some(false),
         }
     };
-    ours.iter().filter_map(|own| Some(Staying { is_of_job: stays(own)?, ..own.socket })).collect()
+    staying.extend(ours.iter().filter_map(|own| Some(Staying { is_of_job: stays(own)?, ..own.socket })));
+    staying
 }
 
 impl Sockets {

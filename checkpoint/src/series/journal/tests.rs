@@ -181,6 +181,67 @@ fn a_restore_on_its_own_follows_the_generations_once_and_spares_later_work() {
     assert_eq!(["first", "second", "edited"].map(|name| job.contents(name).is_some()), [false, false, true]);
 }
 
+impl Job {
+    /// Puts the watcher's generation in the place of the first one, and begins two stays beside each other.
+    fn spread(&mut self) -> [Writer; 2] {
+        self.writer = Writer::begin(&self.path("c"), SECRET, 1, Origin::now(false)).expect("begun");
+        [8, 9].map(|byte| {
+            let stay =
+                Writer::begin(&self.path("c"), Secret([byte; 32]), 1, Origin::now(true)).expect("begun");
+            self.add(Entry::Stay(stay.path().into()), &[]);
+            stay
+        })
+    }
+
+    fn rename_away(&self, stay: &mut Writer, from: &str, to: &str) {
+        for entry in [Entry::now(), Entry::Note(self.note(from, Undo::Rename(self.path(to).into(), false)))] {
+            stay.add(&entry, &[]).expect("written");
+        }
+        fs::rename(self.path(from), self.path(to)).expect("renamed");
+    }
+
+    /// Returns the reasons why the files are not as they were.
+    fn put_back(&mut self, stays: [Writer; 2]) -> Vec<String> {
+        drop(stays);
+        self.end();
+        let mut review = self.review().expect("read");
+        review.put_back().expect("undone");
+        review.reasons()
+    }
+}
+
+#[test]
+fn changes_of_stays_beside_each_other_are_taken_back_in_the_order_of_their_times() {
+    let mut job = Job::new();
+    let mut stays = job.spread();
+    for (stay, from, to) in [(1, "a", "b"), (0, "b", "d"), (1, "d", "e")] {
+        job.rename_away(&mut stays[stay], from, to);
+    }
+    assert_eq!(job.put_back(stays), [""; 0]);
+    assert_eq!(job.contents("a").as_deref(), Some("as it was"));
+}
+
+#[test]
+fn a_new_folder_of_several_stays_is_discarded_and_no_older_file_with_it() {
+    for (moves_in, is_name_taken) in [(false, false), (true, false), (true, true)] {
+        let mut job = Job::new();
+        let mut stays = job.spread();
+        fs::create_dir(job.path("new")).and_then(|()| fs::write(job.path("new/x"), "")).expect("made");
+        job.add(Entry::Note(Note::at_home(&job.path("new"), Undo::Discard)), &[]);
+        job.rename_away(&mut stays[0], "new/x", "new/y");
+        if moves_in {
+            job.rename_away(&mut stays[1], "a", "new/a");
+        } else {
+            // A process at home has removed the file, so the stay's note alone would fail.
+            fs::remove_file(job.path("new/y")).expect("removed");
+        }
+        is_name_taken.then(|| fs::write(job.path("a"), "another").expect("written"));
+        assert_eq!(job.put_back(stays).is_empty(), !is_name_taken);
+        assert_eq!(job.contents(if is_name_taken { "new/a" } else { "a" }).as_deref(), Some("as it was"));
+        assert_eq!(job.path("new").exists(), is_name_taken);
+    }
+}
+
 #[test]
 fn the_scratch_needs_no_notes_unless_a_file_was_moved_there() {
     for moves_in in [false, true] {

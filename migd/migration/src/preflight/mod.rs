@@ -169,7 +169,7 @@ fn look_at(pid: i32, to: &str, relatives: &[i32], node: &limits::NodeGroups) -> 
     let (found, mut blockers) = inspect(pid, relatives, false)?;
     let pids: Vec<i32> = found.iter().map(|(pid, _)| *pid).collect();
     blockers.extend(confinement::blockers(&pids, node));
-    let mut connections = staying::of_internet(&tables_of(&found), relatives, false);
+    let mut connections = staying::of_internet(&tables_of(&found), relatives, false, |_| false);
     let mut seen = BTreeSet::new();
     connections.retain(|one| seen.insert(one.ino));
     blockers.extend(crate::resources::sockets::staying::Staying::blockers(

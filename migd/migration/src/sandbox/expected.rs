@@ -201,7 +201,7 @@ fn await_orders(socket: UnixStream, setup: &Setup) -> Result<Infallible> {
     let given = Given::received(received, &given, members.len())?;
     let objects = objects.into_iter().collect();
     let with_names = files::have_names(members.iter().map(|member| &member.files));
-    let sources = Sources { setup, objects: &objects, with_names };
+    let sources = Sources::new(setup, &objects, with_names);
     let family = Family::of(&members, sources, &given, &expected);
     family.become_leader(who, OwnedFd::from(socket))
 }
@@ -287,7 +287,7 @@ pub fn complete(
 ) -> Result<Vec<i32>> {
     let objects = files::numbers(objects);
     let with_names = files::have_names(members.iter().map(|member| &member.files));
-    let sources = Sources { setup, objects: &objects, with_names };
+    let sources = Sources::new(setup, &objects, with_names);
     for (index, member) in members.iter().enumerate() {
         files::check(&member.files)?;
         let known = member.ppid == 0 || members[..index].iter().any(|other| other.pid == member.ppid);

@@ -57,6 +57,15 @@ pub struct Sources<'a> {
     pub objects: &'a Numbers,
     /// Whether files are opened by the names that they have.
     pub with_names: bool,
+    /// The PID of the process that has the objects, unless that is this one.
+    helper: Option<i32>,
+}
+
+impl<'a> Sources<'a> {
+    pub fn new(setup: &'a Setup, objects: &'a Numbers, with_names: bool) -> Sources<'a> {
+        let helper = Some(setup.helper()).filter(|&helper| helper != std::process::id() as i32);
+        Sources { setup, objects, with_names, helper }
+    }
 }
 
 /// Whether the files of these tables are opened by their names, so that `/proc/PID/fd` tells them. That takes
@@ -198,7 +207,8 @@ pub fn to_open(files: &FilesImage) -> impl Iterator<Item = usize> {
 
 /// Opens all files of a process in this one.
 pub fn open_all(files: &FilesImage, owner: Owner, setup: &Setup, objects: &Objects) -> Result<Vec<OwnedFd>> {
-    let sources = Sources { setup, objects: &numbers(objects), with_names: have_names([files]) };
+    let objects = numbers(objects);
+    let sources = Sources::new(setup, &objects, have_names([files]));
     let mut streams = Streams::make(std::iter::once((files, owner)), setup)?;
     let others: Vec<usize> = to_open(files).filter(|&index| !is_stream(&files.files[index])).collect();
     let mut others = open_many(files, &others, sources)?.into_iter();
@@ -221,7 +231,7 @@ impl Offered {
     /// Opens the files that several of the processes share.
     pub fn share(members: Vec<Member>, setup: &Setup, objects: &Objects) -> Result<Offered> {
         let with_names = have_names(members.iter().map(|member| &member.files));
-        let shared = open_shared(&members, Sources { setup, objects: &numbers(objects), with_names })?;
+        let shared = open_shared(&members, Sources::new(setup, &numbers(objects), with_names))?;
         Ok(Offered { members, shared, own: Vec::new() })
     }
 
@@ -229,7 +239,8 @@ impl Offered {
     pub fn open_of(&mut self, who: usize, setup: &Setup, objects: &Objects) -> Result<Vec<RawFd>> {
         let files = &self.members.get(who).context("the files of nobody")?.files;
         let shared = &self.shared.of[who];
-        let sources = Sources { setup, objects: &numbers(objects), with_names: have_names([files]) };
+        let objects = numbers(objects);
+        let sources = Sources::new(setup, &objects, have_names([files]));
         let own: Vec<usize> = to_open(files).filter(|index| !shared.contains_key(index)).collect();
         self.own.clear();
         self.own = open_many(files, &own, sources)?;
@@ -251,7 +262,8 @@ fn open_many(files: &FilesImage, indices: &[usize], sources: Sources<'_>) -> Res
     let open = |part: &[usize]| -> Result<Vec<OwnedFd>> {
         part.iter().map(|&index| open_named(&files.files[index], sources)).collect()
     };
-    let threads = indices.len().div_ceil(FOR_A_THREAD).clamp(1, MOST_THREADS);
+    let of_home = indices.iter().filter(|&&index| mirror_of(&files.files[index], sources).is_none());
+    let threads = of_home.count().div_ceil(FOR_A_THREAD).clamp(1, MOST_THREADS);
     let parts: Vec<&[usize]> = indices.chunks(indices.len().div_ceil(threads).max(1)).collect();
     let Some((first, others)) = parts.split_first() else { return Ok(Vec::new()) };
     let open = &open;
@@ -302,8 +314,8 @@ fn open_named(file: &OpenFile, sources: Sources<'_>) -> Result<OwnedFd> {
 
 fn open_file(file: &OpenFile, sources: Sources<'_>) -> Result<OwnedFd> {
     match &file.kind {
-        FileKind::Foreign { handle } => match sources.objects.get(&mirror_key(*handle)) {
-            Some(&mirror) => take_mirror(file, mirror, sources.setup),
+        FileKind::Foreign { handle } => match mirror_of(file, sources) {
+            Some(mirror) => take_mirror(file, mirror, sources.helper),
             None => open_foreign(file, *handle, sources),
         },
         FileKind::Twin { .. } => open_in_folder(file),
@@ -323,9 +335,15 @@ fn open_file(file: &OpenFile, sources: Sources<'_>) -> Result<OwnedFd> {
     }
 }
 
-/// Takes the mirror of a socket that stays at home, which PID 1 has under this number.
-fn take_mirror(file: &OpenFile, number: RawFd, setup: &Setup) -> Result<OwnedFd> {
-    let mirror = linux::fd::copy_of(setup.helper(), number)?;
+/// The number under which PID 1 has the mirror of a socket that stays at home.
+fn mirror_of(file: &OpenFile, sources: Sources<'_>) -> Option<RawFd> {
+    let FileKind::Foreign { handle } = file.kind else { return None };
+    sources.objects.get(&mirror_key(handle)).copied()
+}
+
+fn take_mirror(file: &OpenFile, number: RawFd, helper: Option<i32>) -> Result<OwnedFd> {
+    let mirror =
+        helper.map_or_else(|| linux::fd::copy(number), |helper| linux::fd::copy_of(helper, number))?;
     fcntl(&mirror, FcntlArg::F_SETFL(flags_of(file) & OFlag::O_NONBLOCK))?;
     Ok(mirror)
 }

@@ -11,33 +11,46 @@ use nix::errno::Errno;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::sync::OnceLock;
 
-/// Level and name of each option. `IP_TOS` precedes `SO_PRIORITY`, which it changes.
-const COMMON: [(i32, i32); 24] = [
+/// Level and name of the options that only concern the way to the peer. Home tells them to the guest of a connection that is made.
+/// `IP_TOS` precedes `SO_PRIORITY`, which it changes.
+const OF_PATH: [(i32, i32); 13] = [
     (IPPROTO_IP, libc::IP_TOS),
     (IPPROTO_IP, libc::IP_TTL),
     (IPPROTO_IP, libc::IP_MTU_DISCOVER),
     (IPPROTO_IPV6, libc::IPV6_TCLASS),
     (IPPROTO_IPV6, libc::IPV6_UNICAST_HOPS),
-    (SOL_SOCKET, libc::SO_REUSEADDR),
-    (SOL_SOCKET, libc::SO_REUSEPORT),
     (SOL_SOCKET, libc::SO_KEEPALIVE),
-    (SOL_SOCKET, libc::SO_OOBINLINE),
     (SOL_SOCKET, libc::SO_PRIORITY),
-    (SOL_SOCKET, libc::SO_LINGER),
-    (SOL_SOCKET, libc::SO_RCVLOWAT),
-    (SOL_SOCKET, libc::SO_RCVTIMEO),
-    (SOL_SOCKET, libc::SO_SNDTIMEO),
-    (IPPROTO_TCP, libc::TCP_NODELAY),
-    (IPPROTO_TCP, libc::TCP_CORK),
     (IPPROTO_TCP, libc::TCP_KEEPIDLE),
     (IPPROTO_TCP, libc::TCP_KEEPINTVL),
     (IPPROTO_TCP, libc::TCP_KEEPCNT),
     (IPPROTO_TCP, libc::TCP_SYNCNT),
     (IPPROTO_TCP, libc::TCP_LINGER2),
     (IPPROTO_TCP, libc::TCP_USER_TIMEOUT),
+];
+
+/// Those that change what the program's own calls do.
+const OF_CALLS: [(i32, i32); 11] = [
+    (SOL_SOCKET, libc::SO_REUSEADDR),
+    (SOL_SOCKET, libc::SO_REUSEPORT),
+    (SOL_SOCKET, libc::SO_OOBINLINE),
+    (SOL_SOCKET, libc::SO_LINGER),
+    (SOL_SOCKET, libc::SO_RCVLOWAT),
+    (SOL_SOCKET, libc::SO_RCVTIMEO),
+    (SOL_SOCKET, libc::SO_SNDTIMEO),
+    (IPPROTO_TCP, libc::TCP_NODELAY),
+    (IPPROTO_TCP, libc::TCP_CORK),
     (IPPROTO_TCP, libc::TCP_NOTSENT_LOWAT),
     (IPPROTO_TCP, libc::TCP_INQ),
 ];
+
+/// The options that are asked for.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Wanted {
+    All,
+    /// Those that the mirror of a connection needs.
+    OfCalls,
+}
 
 /// Room for the longest value, `struct timeval`.
 const ROOM: usize = 16;
@@ -47,25 +60,32 @@ const ROOM: usize = 16;
 pub struct Defaults([OnceLock<Vec<SocketOption>>; 3]);
 
 impl Defaults {
-    /// The options that a program has set. `make` makes a stream socket of a family in the namespace.
+    /// The options that a program has set on a socket of this family. `make` makes such a stream socket in the namespace.
     pub fn changed(
         &self,
         socket: BorrowedFd<'_>,
-        make: impl FnOnce(i32) -> Result<OwnedFd, Errno>,
+        (family, wanted): (i32, Wanted),
+        make: impl FnOnce() -> Result<OwnedFd, Errno>,
     ) -> Result<Vec<SocketOption>, Errno> {
-        let family = socket::number(socket, SOL_SOCKET, libc::SO_DOMAIN)?;
         let place = [libc::AF_INET, libc::AF_INET6, libc::AF_UNIX].iter().position(|&one| one == family);
         let known = &self.0[place.ok_or(Errno::EAFNOSUPPORT)?];
         let usual = match known.get() {
             Some(usual) => usual,
             None => {
-                let new = make(family)?;
-                let all = COMMON.iter().filter_map(|&(level, name)| read(new.as_fd(), level, name));
+                let new = make()?;
+                let all = OF_PATH
+                    .iter()
+                    .chain(&OF_CALLS)
+                    .filter_map(|&(level, name)| read(new.as_fd(), level, name));
                 known.get_or_init(|| all.chain(read(new.as_fd(), SOL_SOCKET, libc::SO_SNDBUF)).collect())
             }
         };
-        let now =
-            usual.iter().filter_map(|usual| read(socket, usual.level, usual.name).filter(|now| now != usual));
+        let is_wanted =
+            |one: &&SocketOption| wanted == Wanted::All || OF_CALLS.contains(&(one.level, one.name));
+        let now = usual
+            .iter()
+            .filter(is_wanted)
+            .filter_map(|usual| read(socket, usual.level, usual.name).filter(|now| now != usual));
         let (buffer, mut changed): (Vec<_>, Vec<_>) =
             now.partition(|one| is(one, SOL_SOCKET, libc::SO_SNDBUF));
         // TCP changes the sizes of its buffers by itself, unless the program has set them. Unix sockets never do.
@@ -83,7 +103,8 @@ impl Defaults {
 
 /// Whether a mirror of TCP tells the same value of an option as its real socket.
 pub fn is_known_to_mirror(level: i32, name: i32) -> bool {
-    level == SOL_SOCKET && name != libc::SO_RCVBUF || COMMON.contains(&(level, name))
+    let is_common = level == SOL_SOCKET && name != libc::SO_RCVBUF || OF_CALLS.contains(&(level, name));
+    is_common && !OF_PATH.contains(&(level, name))
 }
 
 pub fn read(socket: BorrowedFd<'_>, level: i32, name: i32) -> Option<SocketOption> {

@@ -35,6 +35,12 @@ impl Ends {
         Some(Ends { family, local: local?, peer: peer? })
     }
 
+    /// Whether the addresses show no sign that the peer is on the same machine.
+    pub fn leads_out(&self) -> bool {
+        let [local, peer] = [self.local, self.peer].map(|at| at.ip().to_canonical());
+        local != peer && !local.is_loopback() && !peer.is_loopback()
+    }
+
     /// Whether the peer is a process of home's too, and the connection could take a [direct path](super::direct).
     pub fn may_go_directly(&self) -> bool {
         self.peer.is_ipv4() && (self.peer.ip().is_loopback() || self.peer.ip() == self.local.ip())
@@ -161,12 +167,6 @@ pub enum ToHost {
     Expect(Ends),
     /// Precedes the image of a move.
     Describe(Id, Description),
-    /// Follows it, beside the image.
-    Options(Id, Vec<SocketOption>),
-    /// The descriptions are complete. `are_fit`: all these sockets can have mirrors.
-    Described {
-        are_fit: bool,
-    },
     /// The result of connect(2): 0, or an error.
     Connected(Id, i32),
     Data(Id, #[serde(with = "serde_bytes")] Vec<u8>),

@@ -25,6 +25,8 @@ stalled, unread, shut, ended, reset, known, parting = (listener.accept()[0] for 
 names = stalled.getsockname(), stalled.getpeername()
 assert str(names[::-1]) == hear("names"), names
 stalled.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+if not IS_UNIX:
+    stalled.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, 700)
 shut.sendall(b"all")
 shut.shutdown(socket.SHUT_WR)
 sent, got = fill(stalled), b""
@@ -33,7 +35,11 @@ for step in range(MOVES):
     wait(step)
     assert (stalled.getsockname(), stalled.getpeername()) == names
     assert stalled.getsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE) == 1
-    assert not IS_UNIX and stalled.getsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY) == 0 or IS_UNIX
+    if not IS_UNIX:
+        assert stalled.getsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY) == 0
+        assert stalled.getsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE) == 700 + step
+        stalled.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, 701 + step)
+        assert stalled.getsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE) == 701 + step
     assert unread.recv(3, socket.MSG_PEEK | socket.MSG_WAITALL) == NOISE[len(got):len(got) + 3]
     got += unread.recv(1001, socket.MSG_WAITALL)
     assert ended.recv(1) == b"%d" % step

@@ -270,21 +270,21 @@ fn make_way(images: &[SocketImage]) {
         .filter_map(|name| address::read(name).map(|address| address.port()))
         .filter(|&port| port != 0)
         .collect();
-    free_ports(ports);
+    clear(&ports, 1 << state::TIME_WAIT | 1 << state::FIN_WAIT2);
 }
 
 /// Removes what ended connections have left at these ports. Returns both addresses of the sockets that stay there.
 pub fn free_ports(ports: BTreeSet<u16>) -> BTreeSet<(SocketAddr, SocketAddr)> {
-    let mut left = BTreeSet::new();
-    for family in [libc::AF_INET, libc::AF_INET6] {
-        let all = sock_diag::inet_sockets(family as u8, libc::IPPROTO_TCP as u8).unwrap_or_default();
-        for socket in all {
-            // Both ends have been closed, or all that was sent has come: nobody misses it.
-            let ended = socket.ino == 0 && matches!(socket.state, state::TIME_WAIT | state::FIN_WAIT2);
-            if ports.contains(&socket.local().port()) && !(ended && sock_diag::destroy_tcp(&socket).is_ok()) {
-                left.insert((socket.local(), socket.remote()));
-            }
-        }
-    }
-    left
+    clear(&ports, u32::MAX)
+}
+
+/// Like [`free_ports`], but looks only at sockets whose states have their bits in `states`.
+fn clear(ports: &BTreeSet<u16>, states: u32) -> BTreeSet<(SocketAddr, SocketAddr)> {
+    let stays = |socket: &sock_diag::InetSocket| {
+        // Both ends have been closed, or all that was sent has come: nobody misses it.
+        let ended = socket.ino == 0 && matches!(socket.state, state::TIME_WAIT | state::FIN_WAIT2);
+        ports.contains(&socket.local().port()) && !(ended && sock_diag::destroy_tcp(socket).is_ok())
+    };
+    let all = sock_diag::tcp_sockets(states).unwrap_or_default();
+    all.into_iter().filter(stays).map(|socket| (socket.local(), socket.remote())).collect()
 }

@@ -390,6 +390,7 @@ impl Out {
         let begun = Instant::now();
         let tree = self.tree.insert(FrozenTree::freeze(home.job.top.pid)?);
         let stop_us = begun.elapsed().as_micros() as u64;
+        home.resources.sockets.look_ahead(&tree.pids());
         record::check_others(&home.job.args.record, home.job.args.pid, &tree.pids())?;
         if Offsets::of(home.job.top.pid).ok() != self.clocks {
             return Err(MoveError::Failed("it has just entered another time namespace".into()));

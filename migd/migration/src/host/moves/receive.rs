@@ -348,6 +348,8 @@ fn rebuild(host: &mut Host, epoch: u64) -> anyhow::Result<Vec<Built>> {
     let given: Vec<(ObjectKey, BorrowedFd<'_>)> =
         given.chain(mirrors.iter().map(|(handle, mirror)| (mirror_key(*handle), mirror.as_fd()))).collect();
     let numbers = sandbox.give(&given).context("handing on what they share")?;
+    // PID 1 has them now, and the pump closes each when it is complete.
+    drop(mirrors);
     let numbers = objects.files().map(|(_, file)| file.as_raw_fd()).zip(numbers).collect();
     let is_new = |image: &ProcessImage| !incoming.tasks.pids.contains_key(&image.pid);
     let makes_children = images.iter().any(|image| is_new(image) || !image.zombies.is_empty());
@@ -445,7 +447,7 @@ fn rebuild(host: &mut Host, epoch: u64) -> anyhow::Result<Vec<Built>> {
         sandbox.write_back().context("seeing to mapped files")?;
     }
     drop(same_cpu);
-    host.shared.resources.sockets.connect_mirrors(mirrors)?;
+    host.shared.resources.sockets.connect_mirrors()?;
     let arrived: Vec<_> = family.0.iter().map(Tracee::process).zip(&images).collect();
     host.shared.resources.each().try_for_each(|resource| resource.arrive(&arrived))?;
     host.reports.cpu_time = CpuTime::of(&family.0, &images);

@@ -19,7 +19,7 @@ use linux::fd::copy_of;
 use linux::netdevice;
 use linux::proc::status::Status;
 use net::addresses::Addresses;
-use net::mirror::home::RealSockets;
+use net::mirror::home::{Looking, RealSockets};
 use net::mirror::{Ends, options};
 use net::requests::{AddressRequest, NewSocket, Question, SocketRequest};
 use net::{datagrams, forwarded};
@@ -31,7 +31,6 @@ use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::os::unix::ffi::OsStringExt;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::thread::JoinHandle;
 use wire::session::{AT_HOME_ONLY, Reply};
 
 /// The job's addresses, and the facts that decide which of its sockets stay at home.
@@ -51,7 +50,9 @@ pub struct AtHome {
     pub mirrored: BTreeSet<u64>,
     /// The connections that the look before that move has found.
     expected: BTreeMap<u64, Ends>,
-    describing: Option<JoinHandle<()>>,
+    /// The descriptors of these, until the freeze begins the look at them.
+    unseen: Vec<staying::Staying>,
+    looking: Option<Looking>,
     real: RealSockets,
     /// The clients of the job's listeners ring on its host.
     are_doors_open: bool,
@@ -71,14 +72,17 @@ fn leads_to_daemon(socket: BorrowedFd<'_>) -> bool {
 
 impl HomeSide for AtHome {
     fn prepare(&mut self, job: &Job, found: &Inventories) -> Result<(), MoveError> {
-        let staying =
-            Staying::of(job.has_checkpoints(), &preflight::tables_of(found), &self.relatives, true, |_| {
-                false
-            })?;
+        let staying = Staying::of(
+            job.has_checkpoints(),
+            &preflight::tables_of(found),
+            &self.relatives,
+            true,
+            &BTreeMap::new(),
+        )?;
         let ends =
             |one: &staying::Staying| Some((one.ino, Ends::of(copy_of(one.pid, one.fd).ok()?.as_fd())?));
         self.expected = staying.connections.iter().filter_map(ends).collect();
-        self.any_stay = !staying.forwarded.is_empty();
+        (self.unseen, self.any_stay) = (staying.connections, !staying.forwarded.is_empty());
         self.any_stay |= preflight::asks_about_routes(found);
         if self.any_stay && job.has_checkpoints() {
             let what = "a socket to another process, which a job with checkpoints cannot use away; files and pipes it can";
@@ -114,10 +118,17 @@ impl HomeSide for AtHome {
             .iter()
             .flat_map(|image| &image.files.files)
             .filter(|file| self.mirrored.contains(&file.stat.1));
-        let handles: BTreeSet<u64> = files.filter_map(super::socket_handle).collect();
-        if !handles.is_empty() {
-            let begun = self.real.hand_over(view, Vec::from_iter(handles));
-            self.describing = Some(begun.map_err(|error| MoveError::while_("taking its sockets", error))?);
+        let handles: BTreeSet<_> =
+            files.filter_map(|file| Some((super::socket_handle(file)?, file.stat.1))).collect();
+        if handles.is_empty() {
+            self.looking.take().map(Looking::end);
+        } else {
+            self.real.hand_over(view, &Vec::from_iter(handles), self.looking.take()).map_err(|errno| match errno {
+                Errno::ESTALE => MoveError::Failed(
+                    "one of its sockets has just got urgent data, a descriptor or an option that only home can serve".into(),
+                ),
+                errno => MoveError::while_("taking its sockets", errno),
+            })?;
         }
         self.expected.clear();
         self.real.set_doors(self.addresses.for_pump(), false);
@@ -175,7 +186,7 @@ impl HomeSide for AtHome {
 
     fn release(&mut self, _: &mut Job) {
         self.are_doors_open = false;
-        self.describing.take().map(JoinHandle::join);
+        self.looking.take().map(Looking::end);
         self.real.release();
         self.addresses.clear();
     }
@@ -323,12 +334,19 @@ impl AtHome {
         Ok(socket)
     }
 
+    /// Begins to look at the connections of these processes, which have just been frozen.
+    pub fn look_ahead(&mut self, pids: &[i32]) {
+        let mut unseen = std::mem::take(&mut self.unseen);
+        unseen.retain(|one| pids.contains(&one.pid));
+        // Without a thread, they get their look with the others.
+        self.looking = (!unseen.is_empty()).then(|| self.real.look_ahead(unseen).ok()).flatten();
+    }
+
     /// Has the sockets of frozen processes that stay be treated like pipes to others.
     pub fn leave_sockets(&mut self, job: &Job, images: &mut [ProcessImage]) -> Result<(), MoveError> {
         let tables: Vec<_> = images.iter().map(|image| (image.pid, &image.files)).collect();
-        let staying = Staying::of(job.has_checkpoints(), &tables, &self.relatives, self.any_stay, |ino| {
-            self.expected.contains_key(&ino)
-        })?;
+        let staying =
+            Staying::of(job.has_checkpoints(), &tables, &self.relatives, self.any_stay, &self.expected)?;
         // Workers connect just after their start, when the balancer moves them. The next attempt knows of these sockets.
         if !self.any_stay && !staying.forwarded.is_empty() {
             // The sockets of a script are gone by then, and it has new ones in the next freeze.

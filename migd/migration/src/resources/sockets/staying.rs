@@ -8,8 +8,9 @@ use checkpoint::inspect::parallel;
 use checkpoint::inspect::sockets::{self, staying};
 use linux::fd::{copy_of, pidfd_getfd, pidfd_open};
 use net::forwarded::can_serve;
+use net::mirror::Ends;
 use net::mirror::home::can_be_mirrored;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::os::fd::AsFd;
 
 /// Sockets by their inode numbers.
@@ -26,16 +27,17 @@ pub struct Staying {
 }
 
 impl Staying {
-    /// Looks at the tables of processes that move together. `with_common`: see [`staying::among`]. `was_fit`: a
-    /// socket of TCP could be mirrored a moment ago, and gets another look later.
+    /// Looks at the tables of processes that move together. `with_common`: see [`staying::among`]. `expected`: the
+    /// connections that could be mirrored a moment ago, by their inode numbers. They get another look later.
     pub fn of(
         has_checkpoints: bool,
         tables: &[(i32, &FilesImage)],
         relatives: &[i32],
         with_common: bool,
-        was_fit: impl Fn(u64) -> bool + Sync,
+        expected: &BTreeMap<u64, Ends>,
     ) -> Result<Staying, MoveError> {
-        let internet = staying::of_internet(tables, relatives, has_checkpoints);
+        let leads_out = |ino| expected.get(&ino).is_some_and(Ends::leads_out);
+        let internet = staying::of_internet(tables, relatives, has_checkpoints, leads_out);
         let mut left = staying::among(tables, with_common);
         left.extend(internet.iter().map(|one| one.ino));
         let shared = held_by_others(tables, |file, _| {
@@ -50,7 +52,7 @@ impl Staying {
             // A process that runs may have ended, or closed a socket.
             let Some(Ok(pidfd)) = (!own.is_empty()).then(|| pidfd_open(pid)) else { continue };
             let look = |(ino, fd, _)| {
-                if was_fit(ino) && !shared.contains(&ino) && !has_checkpoints {
+                if expected.contains_key(&ino) && !shared.contains(&ino) && !has_checkpoints {
                     return Some((true, true));
                 }
                 let copy = pidfd_getfd(pidfd.as_fd(), fd).ok()?;
@@ -93,7 +95,11 @@ impl Staying {
         // Only a slow look at all processes tells whether others have a socket too.
         let is_odd =
             |one: &staying::Staying| copy_of(one.pid, one.fd).is_ok_and(|copy| !can_serve(copy.as_fd()));
-        match connections.iter().any(is_odd).then(|| Staying::of(false, tables, relatives, true, |_| false)) {
+        match connections
+            .iter()
+            .any(is_odd)
+            .then(|| Staying::of(false, tables, relatives, true, &BTreeMap::new()))
+        {
             Some(Err(MoveError::Blocked(blockers))) => blockers,
             _ => Vec::new(),
         }

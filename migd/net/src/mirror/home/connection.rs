@@ -3,7 +3,7 @@
 use super::overrides::Overrides;
 use super::peeking::Peeking;
 use crate::mirror::direct::Origins;
-use crate::mirror::options::{self, Defaults, set_number};
+use crate::mirror::options::{self, Defaults, Wanted, set_number};
 use crate::mirror::packets::{Description, Ends, Id, PART, Stage, ToHome, ToHost};
 use crate::mirror::repair;
 use crate::mirror::unwritten::Unwritten;
@@ -30,38 +30,34 @@ const LAST_BYTES_WITHIN_MS: u16 = 30_000;
 
 /// Whether a mirror can do all that a socket does. Nobody outside of the job may have the socket.
 pub fn can_be_mirrored(socket: BorrowedFd<'_>) -> bool {
+    let number = |name| socket::number(socket, SOL_SOCKET, name);
+    number(libc::SO_TYPE) == Ok(libc::SOCK_STREAM)
+        && match number(libc::SO_DOMAIN) {
+            Ok(libc::AF_UNIX) => socket::peer_name(socket).is_ok() && is_plain(socket, true),
+            _ => Ends::of(socket).is_some() && is_plain(socket, false),
+        }
+}
+
+/// Whether a stream brings nothing but bytes.
+fn is_plain(socket: BorrowedFd<'_>, is_unix: bool) -> bool {
     /// Options that add to what is received, or that bring notices (asm-generic/socket.h): TIMESTAMP, TIMESTAMPNS, TIMESTAMPING,
     /// ZEROCOPY; and those of Unix sockets: PASSCRED, PASSSEC, PASSPIDFD.
     const EXTRAS: [i32; 4] = [29, 35, 37, 60];
     const EXTRAS_OF_UNIX: [i32; 3] = [16, 34, 76];
     let number = |name| socket::number(socket, SOL_SOCKET, name);
     let lacks = |options: &[i32]| options.iter().all(|&name| number(name).unwrap_or(0) == 0);
-    let is_plain = || {
-        lacks(&EXTRAS)
-            && number(libc::SO_PEEK_OFF).unwrap_or(-1) < 0
-            && events_now(socket, libc::POLLPRI as u16).is_ok_and(|all| all & libc::POLLPRI as u16 == 0)
-    };
     let has_descriptors = || {
         let info =
             std::fs::read(format!("/proc/thread-self/fdinfo/{}", socket.as_raw_fd())).unwrap_or_default();
         Status::parse(&info).decimal("scm_fds") != Some(0)
     };
-    number(libc::SO_TYPE) == Ok(libc::SOCK_STREAM)
-        && match number(libc::SO_DOMAIN) {
-            Ok(libc::AF_UNIX) => {
-                socket::peer_name(socket).is_ok()
-                    && is_plain()
-                    && lacks(&EXTRAS_OF_UNIX)
-                    && !has_descriptors()
-            }
-            // The kernel's TLS has records.
-            _ => {
-                Ends::of(socket).is_some()
-                    && socket::option(socket, IPPROTO_TCP, libc::TCP_ULP, 16)
-                        .is_ok_and(|name| name.is_empty())
-                    && is_plain()
-            }
-        }
+    // The kernel's TLS has records.
+    let lacks_tls =
+        || socket::option(socket, IPPROTO_TCP, libc::TCP_ULP, 16).is_ok_and(|name| name.is_empty());
+    lacks(&EXTRAS)
+        && number(libc::SO_PEEK_OFF).unwrap_or(-1) < 0
+        && events_now(socket, libc::POLLPRI as u16).is_ok_and(|all| all & libc::POLLPRI as u16 == 0)
+        && if is_unix { lacks(&EXTRAS_OF_UNIX) && !has_descriptors() } else { lacks_tls() }
 }
 
 /// The state of the attempt to connect.
@@ -134,10 +130,11 @@ impl AsFd for Connection {
 }
 
 impl Connection {
-    /// [`Connection::read_options`] must follow.
-    pub fn of(socket: OwnedFd) -> Result<Connection, Errno> {
-        let is_unix = socket::number(socket.as_fd(), SOL_SOCKET, libc::SO_DOMAIN)? == libc::AF_UNIX;
-        let ends = if is_unix { None } else { Some(Ends::of(socket.as_fd()).ok_or(Errno::ENOTCONN)?) };
+    pub fn of(socket: OwnedFd, defaults: &Defaults) -> Result<Connection, Errno> {
+        let ends = Ends::of(socket.as_fd());
+        if ends.is_none() && socket::number(socket.as_fd(), SOL_SOCKET, libc::SO_DOMAIN)? != libc::AF_UNIX {
+            return Err(Errno::ENOTCONN);
+        }
         let (attempt, is_shut) = match ends.map(|_| tcp_state(socket.as_fd())) {
             // Only a send tells whether a Unix stream was shut down for writing.
             None => {
@@ -150,12 +147,16 @@ impl Connection {
                 (Attempt::Made, !matches!(now, state::ESTABLISHED | state::SYN_RECV | state::CLOSE_WAIT))
             }
         };
-        let owner = fstat(&socket)?;
+        let (owner, family) = (fstat(&socket)?, ends.map_or(libc::AF_UNIX, |ends| ends.family));
+        // A mirror that connects anew passes all of its options to another real socket.
+        let wanted = if ends.is_some() && attempt == Attempt::Made { Wanted::OfCalls } else { Wanted::All };
+        let options = defaults
+            .changed(socket.as_fd(), (family, wanted), || socket::make(family, libc::SOCK_STREAM, 0))?;
         Ok(Connection {
             socket,
             ends,
             owner: (owner.st_uid, owner.st_gid),
-            options: Overrides::of(Vec::new()),
+            options: Overrides::of(options),
             attempt,
             ending: if is_shut { Ending::Shut { is_done: true } } else { Ending::Open },
             events: EpollFlags::empty(),
@@ -170,11 +171,9 @@ impl Connection {
         })
     }
 
-    pub fn read_options(&mut self, defaults: &Defaults) -> Result<(), Errno> {
-        let own =
-            defaults.changed(self.socket.as_fd(), |family| socket::make(family, libc::SOCK_STREAM, 0))?;
-        self.options = Overrides::of(own);
-        Ok(())
+    /// Whether a socket that [could be mirrored](can_be_mirrored) still can.
+    pub fn is_plain(&self) -> bool {
+        is_plain(self.as_fd(), self.ends.is_none())
     }
 
     pub fn describe(&self) -> Description {

@@ -3,6 +3,7 @@
 mod connection;
 mod datagrams;
 mod doors;
+mod looking;
 mod overrides;
 mod pairs;
 mod peeking;
@@ -14,6 +15,7 @@ use super::pump::{self, Carrier, Due, EDGES, Poller, Pump, Side, TURN};
 use checkpoint::image::codec;
 use checkpoint::image::sockets::SocketOption;
 use checkpoint::inspect::parallel;
+use checkpoint::inspect::sockets::staying::Staying;
 use connection::{Connection, Read};
 use doors::Doors;
 use homefs::{HandleKind, HomeView};
@@ -24,10 +26,10 @@ use std::collections::{HashMap, VecDeque};
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
 use std::sync::Arc;
-use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 pub use connection::can_be_mirrored;
+pub use looking::Looking;
 
 /// Time after which a way home that did not happen is asked for again.
 const RETREAT_AGAIN: Duration = Duration::from_secs(5);
@@ -55,7 +57,7 @@ impl Default for RealSockets {
             ready: VecDeque::new(),
             stuck: HashMap::new(),
             answers: Answers::default(),
-            defaults: Defaults::default(),
+            defaults: Arc::default(),
             host: None,
             next_host: None,
             outbox: Vec::new(),
@@ -69,36 +71,35 @@ impl RealSockets {
         self.0.change(|all| all.add(view, id))
     }
 
-    /// Takes the sockets of frozen processes, and tells the target of their move which mirrors to make. From host to host, the
-    /// source's pump has that done.
-    ///
-    /// Most of the time goes into their options, which the target needs last. So a thread reads these, and has a second look at
-    /// whether the sockets [can be mirrored](can_be_mirrored). It must be joined before the sockets are released.
-    pub fn hand_over(&self, view: &HomeView, ids: Vec<Id>) -> io::Result<JoinHandle<()>> {
-        let found = parallel::over(&ids, |id| Connection::of(view.handle_file(id).ok_or(Errno::EMFILE)?));
+    /// Begins to look at the connections of processes that have just been frozen, beside the reading of their states.
+    pub fn look_ahead(&self, connections: Vec<Staying>) -> io::Result<Looking> {
+        Looking::begin(connections, self.0.look(|all| Arc::clone(&all.defaults)))
+    }
+
+    /// Takes the sockets of frozen processes, each with its inode number, and tells the target of their move which mirrors to make.
+    /// From host to host, the source's pump has that done. `ESTALE`: a socket [cannot be mirrored](can_be_mirrored) any more.
+    pub fn hand_over(
+        &self,
+        view: &HomeView,
+        sockets: &[(Id, u64)],
+        ahead: Option<Looking>,
+    ) -> Result<(), Errno> {
+        let (mut seen, defaults) =
+            (ahead.map(Looking::end).unwrap_or_default(), self.0.look(|all| Arc::clone(&all.defaults)));
+        let others = Vec::from_iter(sockets.iter().filter(|(_, inode)| !seen.contains_key(inode)));
+        let look = |&(id, inode): &(Id, u64)| {
+            Ok((inode, looking::at(view.handle_file(id).ok_or(Errno::EMFILE)?, &defaults)?))
+        };
+        seen.extend(parallel::over(&others, look).into_iter().collect::<Result<Vec<_>, Errno>>()?);
         let (packets, target) = self.0.change(|all| {
-            for (&id, connection) in ids.iter().zip(found) {
-                all.connections.insert(id, connection?);
-                view.keep_open(id);
+            for (id, inode) in sockets {
+                all.connections.insert(*id, seen.remove(inode).ok_or(Errno::EEXIST)?);
+                view.keep_open(*id);
             }
             Ok::<_, Errno>((all.descriptions(), all.next_host.clone().ok_or(Errno::ENOLINK)?))
         })?;
         pump::send_all(&*target, &packets);
-        let pump = Arc::clone(&self.0);
-        linux::threads::spawn("options", move || {
-            let options = |id| {
-                pump.change(|all| {
-                    let connection = all.connections.get_mut(&id).filter(|it| can_be_mirrored(it.as_fd()))?;
-                    connection
-                        .read_options(&all.defaults)
-                        .ok()
-                        .map(|()| ToHost::Options(id, connection.describe().options))
-                })
-            };
-            let found: Option<Vec<ToHost>> = ids.into_iter().map(options).collect();
-            let verdict = ToHost::Described { are_fit: found.is_some() };
-            pump::send_all(&*target, &Vec::from_iter(found.into_iter().flatten().chain([verdict])));
-        })
+        Ok(())
     }
 
     /// Names the job of processes that leave home, whose connections with its other guests may take a [direct path](super::direct).
@@ -190,7 +191,7 @@ struct Sockets {
     doors: Doors,
     pairs: Pairs,
     answers: Answers,
-    defaults: Defaults,
+    defaults: Arc<Defaults>,
     /// The host on which the guests run.
     host: Option<Arc<dyn Host>>,
     /// The target of the move that is under way.
@@ -203,8 +204,7 @@ impl Sockets {
         if let Some(known) = self.connections.get(&id) {
             return Ok(known.describe());
         }
-        let mut connection = Connection::of(view.handle_file(id).ok_or(Errno::EMFILE)?)?;
-        connection.read_options(&self.defaults)?;
+        let connection = Connection::of(view.handle_file(id).ok_or(Errno::EMFILE)?, &self.defaults)?;
         view.keep_open(id);
         Ok(self.connections.entry(id).or_insert(connection).describe())
     }
@@ -232,9 +232,7 @@ impl Sockets {
             }
             ToHome::Frozen => {
                 // This thread passes the image on next, and never waits for a link.
-                let packets = Vec::from_iter(
-                    self.descriptions().into_iter().chain([ToHost::Described { are_fit: true }]),
-                );
+                let packets = self.descriptions();
                 self.next_host.as_ref().inspect(|target| pump::send_all(&***target, &packets));
                 return;
             }

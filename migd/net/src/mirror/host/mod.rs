@@ -95,7 +95,7 @@ impl Mirrors {
     }
 
     /// Makes the sockets for those of these handles that home has described. The others have no mirrors.
-    pub fn make(&self, ids: &[Id], ports: &Ports) -> Result<Vec<(Id, OwnedFd)>, Errno> {
+    pub fn make(&self, ids: &[Id], ports: &Ports) -> Result<Vec<(Id, Arc<OwnedFd>)>, Errno> {
         self.0.change(|table| table.make_described(ids, ports))
     }
 
@@ -107,14 +107,8 @@ impl Mirrors {
     }
 
     /// Connects the sockets that [`Mirrors::make`] has made. The guests' listeners must have their addresses by now.
-    /// `ESTALE`: a real socket has got something during the move that a mirror cannot have.
-    pub fn arrive(&self, made: Vec<(Id, OwnedFd)>) -> Result<(), Errno> {
-        let verdict = || self.0.look(|table| table.expected.verdict);
-        await_until(|| made.is_empty() || verdict().is_some())?;
-        if verdict() == Some(false) {
-            return Err(Errno::ESTALE);
-        }
-        self.0.change(|table| table.arrive(&made))
+    pub fn arrive(&self) -> Result<(), Errno> {
+        self.0.change(Table::arrive)
     }
 
     /// The mirror that has an inode number.
@@ -183,7 +177,8 @@ impl Mirrors {
 
     /// Has home set an option that the guest sets on a mirror.
     pub fn set_option(&self, id: Id, option: SocketOption) {
-        self.0.change(|table| table.set_option(id, option));
+        // The guest may ask home for the value next.
+        self.0.change_and_send(|table| table.set_option(id, option));
     }
 
     /// Notes a Unix socket with a file that listens, or is about to.

@@ -1,7 +1,7 @@
 //! The network of a sandbox, in which each address is local, so that mirrors can have those of home and of its peers.
 
 use super::forged::{self, Verdict};
-use crate::mirror::options::{Defaults, set_number};
+use crate::mirror::options::{Defaults, Wanted, set_number};
 use crate::mirror::packets::Ends;
 use crate::mirror::{direct, repair};
 use checkpoint::image::sockets::SocketOption;
@@ -83,7 +83,8 @@ impl Network {
 
     /// The options that a guest has set.
     pub fn options_of(&self, socket: BorrowedFd<'_>) -> Result<Vec<SocketOption>, Errno> {
-        self.defaults.changed(socket, |family| self.socket(family, libc::SOCK_STREAM))
+        let family = socket::number(socket, libc::SOL_SOCKET, libc::SO_DOMAIN)?;
+        self.defaults.changed(socket, (family, Wanted::All), || self.socket(family, libc::SOCK_STREAM))
     }
 
     /// Connects a new socket of TCP without a handshake. Returns the far end, and the addresses that the two have.

@@ -91,7 +91,8 @@ impl Opened {
     ) -> anyhow::Result<()> {
         let Some(FilesAhead { mut files, program, .. }) = self.told.take() else { return Ok(()) };
         // Descriptors at which the task has something of its own are placed when the process is frozen.
-        let is_taken = |fd: &FdImage| [orders_at(), program_at()].contains(&fd.fd);
+        let own = [orders_at(), program_at()];
+        let is_taken = |fd: &FdImage| own.contains(&fd.fd);
         let late: BTreeSet<u32> = files.fds.iter().filter(|fd| is_taken(fd)).map(|fd| fd.file).collect();
         files.fds.retain(|fd| !late.contains(&fd.file));
         // Pipes are not among the files that go ahead, so none needs an owner.
@@ -120,10 +121,11 @@ impl Opened {
         helper: i32,
         open: &mut Open<'_>,
     ) -> anyhow::Result<Program> {
-        let is_free = files.fds.iter().all(|fd| fd.fd != program_at());
+        let at = program_at();
+        let is_free = files.fds.iter().all(|fd| fd.fd != at);
         let program = match self.program.filter(|name| name == program) {
             Some(_) if self.is_set => Program::IsSet,
-            Some(_) if is_free => Program::Open(program_at()),
+            Some(_) if is_free => Program::Open(at),
             _ => Program::Unknown,
         };
         let there = alike(&self.files, files);
@@ -131,7 +133,7 @@ impl Opened {
         there.iter().for_each(|&(_, index)| is_file_there[index] = true);
         let is_there = |fd: &FdImage| is_file_there.get(fd.file as usize) == Some(&true);
         let mut keep: BTreeSet<i32> = files.fds.iter().filter(|fd| is_there(fd)).map(|fd| fd.fd).collect();
-        keep.extend(matches!(program, Program::Open(_)).then_some(program_at()));
+        keep.extend(matches!(program, Program::Open(_)).then_some(at));
         let mut rest = files.clone();
         rest.fds.retain(|fd| !is_there(fd));
         take(tracee, &rest, &keep, helper, open)?;

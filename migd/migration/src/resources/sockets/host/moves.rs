@@ -16,6 +16,7 @@ use nix::errno::Errno;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::net::{IpAddr, SocketAddr};
 use std::os::fd::{AsFd, OwnedFd};
+use std::sync::Arc;
 
 /// The name under which a sandbox is given the mirror of a handle. No device has that number.
 pub fn mirror_key(handle: u64) -> ObjectKey {
@@ -27,7 +28,7 @@ pub type Holders = HashMap<u64, (i32, i32)>;
 
 impl OnHost {
     /// Makes the sockets that become the mirrors of processes which have come. [`OnHost::connect_mirrors`] must follow.
-    pub fn make_mirrors(&self, images: &mut [ProcessImage]) -> anyhow::Result<Vec<(Id, OwnedFd)>> {
+    pub fn make_mirrors(&self, images: &mut [ProcessImage]) -> anyhow::Result<Vec<(Id, Arc<OwnedFd>)>> {
         self.late.await_all();
         let is_far = |it: &SocketImage| {
             !is_of_loopback(&it.name)
@@ -56,13 +57,8 @@ impl OnHost {
     }
 
     /// Connects them, when the processes are rebuilt.
-    pub fn connect_mirrors(&self, made: Vec<(Id, OwnedFd)>) -> anyhow::Result<()> {
-        match self.mirrors.arrive(made) {
-            Err(Errno::ESTALE) => anyhow::bail!(
-                "one of its sockets has just got urgent data, a descriptor or an option that only home can serve"
-            ),
-            arrived => arrived.context("connecting its sockets"),
-        }
+    pub fn connect_mirrors(&self) -> anyhow::Result<()> {
+        self.mirrors.arrive().context("connecting its sockets")
     }
 
     /// Has home get the datagrams of the connected sockets of UDP that processes have brought along, unless these are for one of them.

@@ -4,7 +4,7 @@ mod pairing;
 
 use super::bells::Bells;
 use super::datagrams::{self, Catchers};
-use super::expected::{Expected, Ports};
+use super::expected::{Completed, Expected, Ports};
 use super::mirror::Mirror;
 use super::network::Network;
 use super::paths::Paths;
@@ -172,7 +172,7 @@ impl Table {
     }
 
     /// Makes the sockets for those of these handles that home has described.
-    pub fn make_described(&mut self, ids: &[Id], ports: &Ports) -> Result<Vec<(Id, OwnedFd)>, Errno> {
+    pub fn make_described(&mut self, ids: &[Id], ports: &Ports) -> Result<Vec<(Id, Arc<OwnedFd>)>, Errno> {
         if self.expected.described.is_empty() {
             self.expected = Expected::default();
             return Ok(Vec::new());
@@ -180,16 +180,19 @@ impl Table {
         self.network()?.within(|| self.expected.sockets(ids, ports))
     }
 
-    /// Connects them.
-    pub fn arrive(&mut self, made: &[(Id, OwnedFd)]) -> Result<(), Errno> {
+    /// Connects those that the pump has not.
+    pub fn arrive(&mut self) -> Result<(), Errno> {
         let expected = std::mem::take(&mut self.expected);
-        if made.is_empty() {
+        expected.failure.map_or(Ok(()), Err)?;
+        if expected.described.is_empty() {
             return Ok(());
         }
-        let mirrors = expected.complete(&*self.network()?, made);
-        made.iter()
-            .zip(mirrors)
-            .try_for_each(|((id, socket), mirror)| self.insert(*id, socket.as_fd(), mirror?))
+        let completed = expected.complete_all(&*self.network()?);
+        self.insert_all(completed)
+    }
+
+    fn insert_all(&mut self, completed: Vec<Completed>) -> Result<(), Errno> {
+        completed.into_iter().try_for_each(|(id, socket, mirror)| self.insert(id, socket.as_fd(), mirror?))
     }
 
     pub fn set_option(&mut self, id: Id, option: SocketOption) {
@@ -215,18 +218,8 @@ impl Table {
         let id = match packet {
             ToHost::Expect(ends) => return self.expected.add(ends),
             ToHost::Describe(id, description) => {
-                self.expected.verdict = None;
                 return drop(self.expected.described.insert(id, description));
             }
-            ToHost::Options(id, options) => {
-                return self
-                    .expected
-                    .described
-                    .get_mut(&id)
-                    .into_iter()
-                    .for_each(|it| it.options.clone_from(&options));
-            }
-            ToHost::Described { are_fit } => return self.expected.verdict = Some(are_fit),
             // The network may lose any datagram.
             ToHost::Datagram { datagram, hops, class } => {
                 let _ =
@@ -471,6 +464,8 @@ impl Side for Table {
         if self.expects() {
             let network = self.network().ok();
             self.expected.make_some(network.as_deref());
+            let completed = network.map(|network| self.expected.complete_some(&network)).unwrap_or_default();
+            self.expected.failure = self.expected.failure.or(self.insert_all(completed).err());
         }
         self.read(TURN);
         let (now, mut due) = (Instant::now(), Vec::new());
