@@ -165,7 +165,7 @@ pub struct MigrationInfo {
     /// part of its memory is still on its way), `done` or `failed`. `lost` is no migration: the process ended with the
     /// node on which it ran.
     pub phase: String,
-    /// The origin of the move: `balancer`, `user`, `retreat`, `expel` or `placement`. `fault`: nobody did.
+    /// The origin of the move: `balancer`, `user`, `retreat`, `expel`, `placement` or `checkpoint`. `fault`: nobody did.
     pub cause: String,
     /// Memory carried, bytes.
     pub bytes: u64,

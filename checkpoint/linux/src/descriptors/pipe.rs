@@ -27,10 +27,10 @@ pub fn tee(from: BorrowedFd<'_>, to: BorrowedFd<'_>, length: usize) -> Result<us
     Errno::result(got).map(|n| n as usize)
 }
 
-/// Moves up to `length` bytes from one pipe into another, and keeps the boundaries of their buffers.
+/// Moves up to `length` bytes from a pipe into a file, or into another pipe, which keeps the boundaries of their buffers.
 pub fn splice(from: BorrowedFd<'_>, to: BorrowedFd<'_>, length: usize) -> Result<usize, Errno> {
     let none = std::ptr::null_mut();
-    // SAFETY: null offsets are what pipes take.
+    // SAFETY: null offsets are what pipes take, and stand for the position of a file.
     let got = unsafe {
         libc::splice(from.as_raw_fd(), none, to.as_raw_fd(), none, length, libc::SPLICE_F_NONBLOCK)
     };

@@ -125,7 +125,7 @@ pub fn read(
         return Ok(flight);
     }
     let failed = DumpError::reading("sockets", pids[0]);
-    let mut sockets = look(pids, &known).map_err(failed)?;
+    let mut sockets = look(pids, &known, waiting).map_err(failed)?;
     if waiting == Waiting::ListedAndLeft {
         sockets.leave_callers(&known.keys().copied().collect()).map_err(failed)?;
     }
@@ -249,8 +249,11 @@ pub fn read(
 }
 
 /// Looks at all sockets, after those of the processes have received what closed peers still had for them.
-fn look(pids: &[i32], known: &BTreeMap<u64, Known>) -> Result<Sockets, Errno> {
+fn look(pids: &[i32], known: &BTreeMap<u64, Known>, waiting: Waiting) -> Result<Sockets, Errno> {
     let (sockets, mut have_changed) = (Sockets::look(pids)?, false);
+    if waiting == Waiting::ListedAndLeft {
+        sockets.pass_over_connections(&Vec::from_iter(known.keys().copied()))?;
+    }
     for (&ino, one) in known.iter().filter(|(_, one)| inventory::is_internet(one.copy.as_fd())) {
         if let Some(owed) = sockets.internet()?.owed_to(ino) {
             // Without the right to do this, the socket is refused.

@@ -82,14 +82,15 @@ impl Holders<'_> {
 impl Internet {
     /// Looks at all TCP and UDP sockets.
     pub fn look() -> Result<Internet, Errno> {
-        let both = |protocol: i32| -> Result<Vec<InetSocket>, Errno> {
-            let mut all = sock_diag::inet_sockets(libc::AF_INET as u8, protocol as u8)?;
-            all.extend(sock_diag::inet_sockets(libc::AF_INET6 as u8, protocol as u8)?);
-            Ok(all)
-        };
+        Internet::with_tcp_in(u32::MAX)
+    }
+
+    /// Like [`Internet::look`], with only those sockets of TCP whose states have their bits in `states`.
+    pub(super) fn with_tcp_in(states: u32) -> Result<Internet, Errno> {
+        let udp = |family: i32| sock_diag::inet_sockets(family as u8, libc::IPPROTO_UDP as u8);
         let probe = socket::make(libc::AF_INET, libc::SOCK_DGRAM, 0)?;
-        let namespace = namespace_of(probe.as_fd());
-        Ok(Internet::of(both(libc::IPPROTO_TCP)?, both(libc::IPPROTO_UDP)?, namespace))
+        let udp = [udp(libc::AF_INET)?, udp(libc::AF_INET6)?].concat();
+        Ok(Internet::of(sock_diag::tcp_sockets(states)?, udp, namespace_of(probe.as_fd())))
     }
 
     fn of(mut tcp: Vec<InetSocket>, udp: Vec<InetSocket>, namespace: Option<Vec<u8>>) -> Internet {

@@ -140,6 +140,20 @@ impl Sockets {
         Ok(())
     }
 
+    /// Spares the look at the machine's connections, which takes milliseconds, if none of `ours` is one or has a client. For callers
+    /// that [leave clients at home](Sockets::leave_callers).
+    pub fn pass_over_connections(&self, ours: &[u64]) -> Result<(), Errno> {
+        let mut others = ours.iter().filter(|ino| !self.unix.contains_key(ino)).peekable();
+        if others.peek().is_some() {
+            let few = Internet::with_tcp_in(1 << state::LISTEN)?;
+            if others.all(|&ino| few.get(ino).is_some_and(|it| it.state != state::LISTEN || it.incoming == 0))
+            {
+                self.internet.get_or_init(|| few);
+            }
+        }
+        Ok(())
+    }
+
     /// The Unix socket of this network namespace that has this inode number.
     pub fn unix(&self, ino: u64) -> Option<&UnixSocket> {
         self.unix.get(&ino)

@@ -1,4 +1,4 @@
-"""Three workers write files in turn: one of their own, a common log, and their parts of new files. Each round waits for a file `goN`."""
+"""Three workers write files in turn: their own, a common log, and their parts of new ones. Each round waits for a file `goN`."""
 import os
 import signal
 import sys

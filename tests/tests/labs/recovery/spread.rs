@@ -152,3 +152,12 @@ fn the_keeper_passes_on_what_a_job_without_it_would_give() {
         "detached\n"
     );
 }
+
+#[test]
+fn the_loss_of_a_process_whose_errors_go_to_its_parent_is_told() {
+    let lab = still_lab!(2);
+    let job = lab.start_job("w", "mosrun -J w --spread sh -c 'sleep 1000 2>&1 | cat'");
+    lab.until("node1", &format!("migrate {} node2", await_processes(&lab, "sleep", 1, &[])[0]));
+    lab.kill_host_shepherds("node2");
+    job.end().fails(121, "(sleep) is lost");
+}

@@ -37,6 +37,7 @@ const MEASURES: [&str; 26] = [
 ];
 
 #[test]
+#[ignore = "long"]
 fn a_short_run_measures_a_little_of_everything() {
     require_labs!();
     let ran =

@@ -8,10 +8,11 @@ use systest::skip;
 const CANNOT_RUN: i32 = 77;
 
 #[test]
+#[ignore = "long"]
 fn the_package_takes_bare_machines_to_a_moved_job_and_back_to_bare() {
     let source = Path::new(env!("CARGO_MANIFEST_DIR")).parent().expect("the source tree");
     if !Path::new("/usr/bin/dpkg-shlibdeps").exists() {
-        return skip("dpkg-dev is not installed; tests/setup installs it");
+        return skip("dpkg-dev is not installed; tests/setup --long installs it");
     }
     let binaries = systest::build::binaries();
     let mut build = Command::new(source.join("tools/debian/build"));

@@ -263,6 +263,11 @@ pub fn port_of_ended_connection(images: &[SocketImage]) -> Option<u16> {
 
 /// Removes what ended connections have left at the addresses of the image, as far as that is allowed.
 fn make_way(images: &[SocketImage]) {
+    // The kernel counts these for each network namespace, and finding them takes milliseconds.
+    if std::fs::read_to_string("/proc/thread-self/net/sockstat").is_ok_and(|counts| counts.contains(" tw 0 "))
+    {
+        return;
+    }
     let ports: BTreeSet<u16> = images
         .iter()
         .filter(|image| is_tcp(image))
@@ -270,21 +275,16 @@ fn make_way(images: &[SocketImage]) {
         .filter_map(|name| address::read(name).map(|address| address.port()))
         .filter(|&port| port != 0)
         .collect();
-    clear(&ports, 1 << state::TIME_WAIT | 1 << state::FIN_WAIT2);
+    free_ports(ports);
 }
 
 /// Removes what ended connections have left at these ports. Returns both addresses of the sockets that stay there.
 pub fn free_ports(ports: BTreeSet<u16>) -> BTreeSet<(SocketAddr, SocketAddr)> {
-    clear(&ports, u32::MAX)
-}
-
-/// Like [`free_ports`], but looks only at sockets whose states have their bits in `states`.
-fn clear(ports: &BTreeSet<u16>, states: u32) -> BTreeSet<(SocketAddr, SocketAddr)> {
     let stays = |socket: &sock_diag::InetSocket| {
         // Both ends have been closed, or all that was sent has come: nobody misses it.
         let ended = socket.ino == 0 && matches!(socket.state, state::TIME_WAIT | state::FIN_WAIT2);
         ports.contains(&socket.local().port()) && !(ended && sock_diag::destroy_tcp(socket).is_ok())
     };
-    let all = sock_diag::tcp_sockets(states).unwrap_or_default();
+    let all = sock_diag::tcp_sockets(u32::MAX).unwrap_or_default();
     all.into_iter().filter(stays).map(|socket| (socket.local(), socket.remote())).collect()
 }

@@ -3,7 +3,7 @@
 use super::overrides::Overrides;
 use super::peeking::Peeking;
 use crate::mirror::direct::Origins;
-use crate::mirror::options::{self, Defaults, Wanted, set_number};
+use crate::mirror::options::{self, set_number};
 use crate::mirror::packets::{Description, Ends, Id, PART, Stage, ToHome, ToHost};
 use crate::mirror::repair;
 use crate::mirror::unwritten::Unwritten;
@@ -13,13 +13,11 @@ use checkpoint::inspect::sockets::pending_error;
 use homefs::HomeView;
 use libc::{IPPROTO_TCP, SOL_SOCKET};
 use linux::fd::events_now;
-use linux::proc::status::Status;
 use linux::{socket, socket_address as address};
 use nix::errno::Errno;
 use nix::poll::{PollFd, PollFlags, poll};
 use nix::sys::epoll::EpollFlags;
 use nix::sys::socket::{MsgFlags, send};
-use nix::sys::stat::fstat;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
 
 /// The host hears of written bytes in steps of this size. It is a fraction of what the host may send ahead.
@@ -27,38 +25,6 @@ const CONFIRM_EVERY: u64 = 128 << 10;
 
 /// How long a peer may leave the last bytes of an ended job unread, if the kernel grants no larger buffer, ms.
 const LAST_BYTES_WITHIN_MS: u16 = 30_000;
-
-/// Whether a mirror can do all that a socket does. Nobody outside of the job may have the socket.
-pub fn can_be_mirrored(socket: BorrowedFd<'_>) -> bool {
-    let number = |name| socket::number(socket, SOL_SOCKET, name);
-    number(libc::SO_TYPE) == Ok(libc::SOCK_STREAM)
-        && match number(libc::SO_DOMAIN) {
-            Ok(libc::AF_UNIX) => socket::peer_name(socket).is_ok() && is_plain(socket, true),
-            _ => Ends::of(socket).is_some() && is_plain(socket, false),
-        }
-}
-
-/// Whether a stream brings nothing but bytes.
-fn is_plain(socket: BorrowedFd<'_>, is_unix: bool) -> bool {
-    /// Options that add to what is received, or that bring notices (asm-generic/socket.h): TIMESTAMP, TIMESTAMPNS, TIMESTAMPING,
-    /// ZEROCOPY; and those of Unix sockets: PASSCRED, PASSSEC, PASSPIDFD.
-    const EXTRAS: [i32; 4] = [29, 35, 37, 60];
-    const EXTRAS_OF_UNIX: [i32; 3] = [16, 34, 76];
-    let number = |name| socket::number(socket, SOL_SOCKET, name);
-    let lacks = |options: &[i32]| options.iter().all(|&name| number(name).unwrap_or(0) == 0);
-    let has_descriptors = || {
-        let info =
-            std::fs::read(format!("/proc/thread-self/fdinfo/{}", socket.as_raw_fd())).unwrap_or_default();
-        Status::parse(&info).decimal("scm_fds") != Some(0)
-    };
-    // The kernel's TLS has records.
-    let lacks_tls =
-        || socket::option(socket, IPPROTO_TCP, libc::TCP_ULP, 16).is_ok_and(|name| name.is_empty());
-    lacks(&EXTRAS)
-        && number(libc::SO_PEEK_OFF).unwrap_or(-1) < 0
-        && events_now(socket, libc::POLLPRI as u16).is_ok_and(|all| all & libc::POLLPRI as u16 == 0)
-        && if is_unix { lacks(&EXTRAS_OF_UNIX) && !has_descriptors() } else { lacks_tls() }
-}
 
 /// The state of the attempt to connect.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -130,35 +96,14 @@ impl AsFd for Connection {
 }
 
 impl Connection {
-    pub fn of(socket: OwnedFd, defaults: &Defaults) -> Result<Connection, Errno> {
-        let ends = Ends::of(socket.as_fd());
-        if ends.is_none() && socket::number(socket.as_fd(), SOL_SOCKET, libc::SO_DOMAIN)? != libc::AF_UNIX {
-            return Err(Errno::ENOTCONN);
-        }
-        let (attempt, is_shut) = match ends.map(|_| tcp_state(socket.as_fd())) {
-            // Only a send tells whether a Unix stream was shut down for writing.
-            None => {
-                (Attempt::Made, send(socket.as_raw_fd(), &[], MsgFlags::MSG_NOSIGNAL) == Err(Errno::EPIPE))
-            }
-            Some(state::SYN_SENT) => (Attempt::Pending, false),
-            Some(state::CLOSE) if !socket::was_connected(socket.as_fd()) => (Attempt::Pending, false),
-            Some(state::CLOSE) => (Attempt::Made, !has_error(socket.as_fd())),
-            Some(now) => {
-                (Attempt::Made, !matches!(now, state::ESTABLISHED | state::SYN_RECV | state::CLOSE_WAIT))
-            }
-        };
-        let (owner, family) = (fstat(&socket)?, ends.map_or(libc::AF_UNIX, |ends| ends.family));
-        // A mirror that connects anew passes all of its options to another real socket.
-        let wanted = if ends.is_some() && attempt == Attempt::Made { Wanted::OfCalls } else { Wanted::All };
-        let options = defaults
-            .changed(socket.as_fd(), (family, wanted), || socket::make(family, libc::SOCK_STREAM, 0))?;
-        Ok(Connection {
+    pub fn new(socket: OwnedFd, Description { ends, options, owner, stage }: Description) -> Connection {
+        Connection {
             socket,
             ends,
-            owner: (owner.st_uid, owner.st_gid),
+            owner,
             options: Overrides::of(options),
-            attempt,
-            ending: if is_shut { Ending::Shut { is_done: true } } else { Ending::Open },
+            attempt: if stage == Stage::Connecting { Attempt::Pending } else { Attempt::Made },
+            ending: if stage == Stage::Shut { Ending::Shut { is_done: true } } else { Ending::Open },
             events: EpollFlags::empty(),
             is_listed: false,
             peeking: Peeking::default(),
@@ -168,12 +113,7 @@ impl Connection {
             unwritten: Unwritten::default(),
             received: 0,
             confirmed: 0,
-        })
-    }
-
-    /// Whether a socket that [could be mirrored](can_be_mirrored) still can.
-    pub fn is_plain(&self) -> bool {
-        is_plain(self.as_fd(), self.ends.is_none())
+        }
     }
 
     pub fn describe(&self) -> Description {
@@ -466,6 +406,6 @@ impl Connection {
     }
 }
 
-fn has_error(socket: BorrowedFd<'_>) -> bool {
+pub(super) fn has_error(socket: BorrowedFd<'_>) -> bool {
     events_now(socket, 0).is_ok_and(|all| all & libc::POLLERR as u16 != 0)
 }

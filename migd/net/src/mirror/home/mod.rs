@@ -21,6 +21,7 @@ use doors::Doors;
 use homefs::{HandleKind, HomeView};
 use nix::errno::Errno;
 use nix::sys::epoll::EpollFlags;
+use nix::sys::stat::fstat;
 use pairs::Pairs;
 use std::collections::{HashMap, VecDeque};
 use std::io;
@@ -28,8 +29,7 @@ use std::os::fd::{AsFd, OwnedFd};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-pub use connection::can_be_mirrored;
-pub use looking::Looking;
+pub use looking::{Looking, can_be_mirrored};
 
 /// Time after which a way home that did not happen is asked for again.
 const RETREAT_AGAIN: Duration = Duration::from_secs(5);
@@ -55,6 +55,8 @@ impl Default for RealSockets {
             poller,
             connections: HashMap::new(),
             ready: VecDeque::new(),
+            early: Vec::new(),
+            unattached: Vec::new(),
             stuck: HashMap::new(),
             answers: Answers::default(),
             defaults: Arc::default(),
@@ -84,17 +86,19 @@ impl RealSockets {
         sockets: &[(Id, u64)],
         ahead: Option<Looking>,
     ) -> Result<(), Errno> {
-        let (mut seen, defaults) =
+        let (seen, defaults) =
             (ahead.map(Looking::end).unwrap_or_default(), self.0.look(|all| Arc::clone(&all.defaults)));
-        let others = Vec::from_iter(sockets.iter().filter(|(_, inode)| !seen.contains_key(inode)));
-        let look = |&(id, inode): &(Id, u64)| {
-            Ok((inode, looking::at(view.handle_file(id).ok_or(Errno::EMFILE)?, &defaults)?))
-        };
-        seen.extend(parallel::over(&others, look).into_iter().collect::<Result<Vec<_>, Errno>>()?);
+        let found = parallel::over(sockets, |(id, inode)| {
+            let socket = view.handle_file(id).ok_or(Errno::EMFILE)?;
+            let describe = || looking::describe_again(socket.as_fd(), fstat(&socket)?, &defaults);
+            let description = seen.get(&inode).cloned().map_or_else(describe, Ok)?;
+            Ok::<_, Errno>(Connection::new(socket, description))
+        });
         let (packets, target) = self.0.change(|all| {
-            for (id, inode) in sockets {
-                all.connections.insert(*id, seen.remove(inode).ok_or(Errno::EEXIST)?);
-                view.keep_open(*id);
+            for (&(id, _), connection) in sockets.iter().zip(found) {
+                all.connections.insert(id, connection?);
+                all.early.push(id);
+                view.keep_open(id);
             }
             Ok::<_, Errno>((all.descriptions(), all.next_host.clone().ok_or(Errno::ENOLINK)?))
         })?;
@@ -129,10 +133,14 @@ impl RealSockets {
         linux::rights::assume_own();
         self.0.change(|all| {
             let Some(host) = all.next_host.take_if(|next| next.number() == number) else { return };
-            (all.host, all.outbox) = (Some(host), Vec::new());
+            if all.host.replace(host).is_some() {
+                all.unattached = all.connections.keys().copied().collect();
+            }
+            all.outbox = Vec::new();
             all.pairs.clear();
             all.choose_leases();
-            Vec::from_iter(all.connections.keys().copied()).into_iter().for_each(|id| all.attach(id));
+            let left = [std::mem::take(&mut all.early), std::mem::take(&mut all.unattached)];
+            left.into_iter().flatten().for_each(|id| all.attach(id));
         });
     }
 
@@ -176,7 +184,7 @@ impl RealSockets {
                 connection.release(host.as_ref().map(|host| host.view()));
             }
             host.inspect(|host| host.view().withhold_leases(false));
-            (all.next_host, all.outbox, all.ready, all.stuck) = Default::default();
+            (all.next_host, all.outbox, all.ready, all.stuck, all.early, all.unattached) = Default::default();
         });
     }
 }
@@ -186,6 +194,10 @@ struct Sockets {
     connections: HashMap<Id, Connection>,
     /// Connections that may have something to tell. Each is here once at most.
     ready: VecDeque<Id>,
+    /// The connections of a move from home that the pump is to watch while the target rebuilds the processes.
+    early: Vec<Id>,
+    /// Those for which that has failed.
+    unattached: Vec<Id>,
     /// The keys of sockets that need the job at home, each with the time at which the pump asks for that again.
     stuck: HashMap<Id, Instant>,
     doors: Doors,
@@ -204,9 +216,10 @@ impl Sockets {
         if let Some(known) = self.connections.get(&id) {
             return Ok(known.describe());
         }
-        let connection = Connection::of(view.handle_file(id).ok_or(Errno::EMFILE)?, &self.defaults)?;
+        let socket = view.handle_file(id).ok_or(Errno::EMFILE)?;
+        let description = looking::describe(socket.as_fd(), fstat(&socket)?, &self.defaults)?;
         view.keep_open(id);
-        Ok(self.connections.entry(id).or_insert(connection).describe())
+        Ok(self.connections.entry(id).or_insert(Connection::new(socket, description)).describe())
     }
 
     fn descriptions(&self) -> Vec<ToHost> {
@@ -221,6 +234,15 @@ impl Sockets {
             self.host
                 .as_ref()
                 .inspect(|host| host.retreat(&format!("a socket that home cannot watch ({error})")));
+        }
+    }
+
+    /// Watches some connections of a move from home. Their events wait in the list of work. One that fails has another turn with the host.
+    fn attach_some(&mut self) {
+        const IN_A_TURN: usize = 64;
+        for id in self.early.split_off(self.early.len().saturating_sub(IN_A_TURN)) {
+            let watch = |connection: &Connection| self.poller.watch(connection.as_fd(), id, EDGES).is_ok();
+            self.unattached.extend((!self.connections.get(&id).is_some_and(watch)).then_some(id));
         }
     }
 
@@ -348,7 +370,7 @@ impl Side for Sockets {
     }
 
     fn work(&mut self) {
-        let Some(host) = self.host.clone() else { return self.ready.clear() };
+        let Some(host) = self.host.clone() else { return self.attach_some() };
         for (id, _) in Vec::from_iter(self.stuck.extract_if(|_, due| *due <= Instant::now())) {
             self.note(id, EpollFlags::empty());
         }
@@ -375,7 +397,8 @@ impl Side for Sockets {
     }
 
     fn next_turn(&self) -> Option<Due> {
-        if self.ready.is_empty() { self.stuck.values().min().copied().map(Due::At) } else { Some(Due::Now) }
+        let has_work = !self.early.is_empty() || self.host.is_some() && !self.ready.is_empty();
+        if has_work { Some(Due::Now) } else { self.stuck.values().min().copied().map(Due::At) }
     }
 
     fn outbox(&mut self) -> Option<(Vec<ToHost>, Arc<dyn Carrier>)> {
