@@ -3,7 +3,7 @@
 use api::advice;
 use clap::{Parser, Subcommand};
 use cluster_key::KeyError;
-use migration::{fork_server, home, host, relay, sandbox, watchdog, watcher};
+use migration::{fork_server, home, host, keeper, relay, sandbox, watchdog, watcher};
 use setup::config::{ConfigError, Settings};
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -37,6 +37,9 @@ enum Role {
     /// Checkpoints in a shared place; started by mosrun, mosctl and the daemon
     #[command(hide = true, subcommand, name = "shelf")]
     Store(remote_store::Verb),
+    /// The parent of a spread job with checkpoints; started by mosrun
+    #[command(hide = true)]
+    Keep(keeper::KeeperArgs),
     /// Processes of the batch queue
     #[command(hide = true, subcommand)]
     Queue(Queue),
@@ -84,6 +87,9 @@ pub fn main() -> ExitCode {
         }
         return remote_store::main(verb);
     }
+    if let Some(Role::Keep(args)) = &cli.command {
+        return keeper::main(args);
+    }
     if let Some(Role::Queue(Queue::Gate { command })) = &cli.command {
         return queue::launcher::gate(command);
     }
@@ -98,7 +104,7 @@ pub fn main() -> ExitCode {
     let result = match cli.command {
         Some(Role::Queue(Queue::Launcher(args))) => launcher(args),
         Some(Role::Mount(args)) => crate::mount::main(args),
-        None | Some(Role::Store(_) | Role::Queue(Queue::Gate { .. })) => {
+        None | Some(Role::Store(_) | Role::Keep(_) | Role::Queue(Queue::Gate { .. })) => {
             crate::daemon::main(cli.settings, cli.config)
         }
         Some(Role::Shepherd(Shepherd::ForkServer(_))) => ready().and_then(|()| fork_server::main()),

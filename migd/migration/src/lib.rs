@@ -18,7 +18,7 @@ pub mod home;
 pub mod host;
 mod inbox;
 mod job;
-pub mod ledger;
+pub mod keeper;
 pub mod preflight;
 pub mod resources;
 mod rights;

@@ -34,8 +34,16 @@ pub fn snapshot(daemon: &Daemon, caller: Caller) -> Snapshot {
         }
     });
     for lost in daemon.lock().jobs.lost() {
-        snapshot.processes.retain(|process| (process.pid, &process.home) != (lost.pid, &lost.home));
-        snapshot.processes.push(lost.clone());
+        match snapshot
+            .processes
+            .iter_mut()
+            .find(|process| (process.pid, &process.home) == (lost.pid, &lost.home))
+        {
+            Some(process) if process.job_id == lost.job_id => process.clone_from(lost),
+            // A job that goes on from a checkpoint has the PID again.
+            Some(_) => {}
+            None => snapshot.processes.push(lost.clone()),
+        }
     }
     if !caller.is_root() {
         let others = snapshot.processes.iter_mut().filter(|process| process.uid != caller.uid);

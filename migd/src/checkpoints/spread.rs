@@ -1,7 +1,7 @@
 //! Takes the checkpoints of spread jobs, whose processes have a shepherd each.
 //!
 //! The processes come home one by one, are saved together, and go back to their nodes. So the checkpoint is an ordinary one, with the
-//! messages between them in their sockets. The job's [keeper](migration::ledger) starts it again after a loss.
+//! messages between them in their sockets. The job's [keeper](migration::keeper) starts it again after a loss.
 
 use super::{LOOK_EVERY, take_one, take_together};
 use crate::Daemon;

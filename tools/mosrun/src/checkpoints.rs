@@ -40,9 +40,12 @@ pub struct Checkpoints {
     /// With -R: let a job that had begun to read a pipe read on from this standard input
     #[arg(long, requires = "restore")]
     new_input: bool,
-    /// The job's keeper starts it again, and tells of that.
-    #[arg(skip)]
-    is_restart: bool,
+    /// The job's keeper runs this command
+    #[arg(long, hide = true)]
+    kept: bool,
+    /// It starts the job again from this checkpoint, and tells of that
+    #[arg(long, hide = true, requires = "kept")]
+    restart_from: Option<PathBuf>,
     /// Show what a checkpoint holds
     #[arg(short = 'I', long, value_name = "IMAGE", conflicts_with_all = ["command", "restore"])]
     inspect: Option<PathBuf>,
@@ -111,6 +114,16 @@ fn inherited_pipe() -> Option<i32> {
     numbers.into_iter().find(|&fd| pipe(fd).is_some() && !streams.contains(&pipe(fd)) && is_inherited(fd))
 }
 
+/// Tells the user if the job would have a pipe that no checkpoint can hold.
+pub fn warn_of_pipe() {
+    if let Some(fd) = inherited_pipe() {
+        eprintln!(
+            "mosrun: descriptor {fd} is a pipe to another program; the job gets no checkpoints while it has that"
+        );
+        eprintln!("  next: start it without, by `{fd}<&-` at the end of the command");
+    }
+}
+
 impl Checkpoints {
     /// The command that shows an image, if that is all that the user wants.
     pub fn inspection(&self) -> Result<Option<Vec<OsString>>, ApiError> {
@@ -130,7 +143,7 @@ impl Checkpoints {
         let options = [
             (self.changed_files, "--changed-files"),
             (self.new_input, "--new-input"),
-            (self.is_restart, "--quiet"),
+            (self.restart_from.is_some(), "--quiet"),
         ];
         let options = options.into_iter().filter_map(|(is_given, option)| is_given.then_some(option));
         let words =
@@ -138,11 +151,15 @@ impl Checkpoints {
         migckpt(&words.collect::<Vec<_>>(), image)
     }
 
-    /// The command with which the job's keeper starts it again.
-    pub fn restart_from(&mut self, checkpoint: PathBuf) -> Result<Vec<OsString>, ApiError> {
-        (self.restore, self.is_restart) = (Some(checkpoint), true);
-        (self.changed_files, self.new_input) = (false, false);
-        self.restoration()
+    /// Puts the checkpoint that the job's keeper names in the place of the user's. Returns whether there is one.
+    pub fn take_restart(&mut self) -> bool {
+        let Some(checkpoint) = self.restart_from.clone() else { return false };
+        (self.restore, self.changed_files, self.new_input) = (Some(checkpoint), false, false);
+        true
+    }
+
+    pub fn is_kept(&self) -> bool {
+        self.kept
     }
 
     pub fn restarts_anywhere(&self) -> bool {
@@ -217,12 +234,6 @@ impl Checkpoints {
             let why = format!("checkpoints cannot be written to {folder}: {error}");
             failed(&why, "name another folder with -C")
         })?;
-        if let Some(fd) = inherited_pipe() {
-            eprintln!(
-                "mosrun: descriptor {fd} is a pipe to another program; the job gets no checkpoints while it has that"
-            );
-            eprintln!("  next: start it without, by `{fd}<&-` at the end of the command");
-        }
         let (keep, restarts) = (self.keep.unwrap_or(2), self.restart != Some(Restart::Never));
         let is_portable = named == self.checkpoint_to.as_deref() && !self.restarts_anywhere();
         Ok(Some(Checkpointing {

@@ -4,7 +4,7 @@
 //! everything that a child inherits. The daemon sees the exec as the end of the connection.
 //!
 //! Nothing of mosrun is left in the job: no descriptor, no signal disposition or mask, no thread. Only a spread job with
-//! checkpoints has it as its parent ([`keeper`]).
+//! checkpoints has it as its parent (`migd keep`).
 
 #![forbid(unsafe_code)]
 
@@ -28,7 +28,6 @@ use std::time::Duration;
 
 mod checkpoints;
 mod detach;
-mod keeper;
 mod mpi;
 
 /// Exit code if mosrun itself fails.
@@ -115,29 +114,36 @@ fn job_name(text: &str) -> Result<String, String> {
     }
 }
 
-impl Args {
-    /// Leaves a keeper behind if the job needs one. That comes back here for each restart.
-    fn keep(&mut self, wishes: Option<Checkpointing>) -> Result<Option<Checkpointing>, ApiError> {
-        let Some(kept) = wishes.as_ref().filter(|_| self.spread) else { return Ok(wishes) };
-        let refuse = |why, next| Err(output::error(ErrorKind::Usage, "nothing was started", why, next));
-        if self.detach.is_wanted() {
-            let next = "detach that one: mosrun --detach -h mosrun --spread -A …";
-            return refuse("a spread job with checkpoints needs a mosrun as its parent", next);
-        }
-        if self.checkpoints.restarts_anywhere() {
-            let next = "leave out `--restart anywhere`; if home dies, `mosrun -R` goes on with the job";
-            return refuse("only its home starts a spread job again", next);
-        }
-        if let Some(checkpoint) = keeper::keep(kept)? {
-            (self.command, self.best, self.on) = (self.checkpoints.restart_from(checkpoint)?, false, None);
-        }
-        Ok(wishes)
+/// Executes the keeper of a spread job with checkpoints, which runs this command again as its child. Returns only if that fails.
+fn become_keeper(args: &Args, wishes: &Checkpointing) -> (u8, ApiError) {
+    let refuse = |why, next| (FAILED, output::error(ErrorKind::Usage, "nothing was started", why, next));
+    if args.detach.is_wanted() {
+        let next = "detach that one: mosrun --detach -h mosrun --spread -A …";
+        return refuse("a spread job with checkpoints needs a mosrun as its parent", next);
     }
+    if args.checkpoints.restarts_anywhere() {
+        let next = "leave out `--restart anywhere`; if home dies, `mosrun -R` goes on with the job";
+        return refuse("only its home starts a spread job again", next);
+    }
+    let mut command: Vec<OsString> = vec![api::beside("migd").into(), "keep".into()];
+    command.extend([
+        "--folder".into(),
+        (&wishes.folder).into(),
+        "--mosrun".into(),
+        api::beside("mosrun").into(),
+    ]);
+    command.extend(wishes.restarts.then(|| "--restarts".into()));
+    command.extend(["--".into()].into_iter().chain(std::env::args_os().skip(1)));
+    linux::stdio::close_again_at_exec();
+    (FAILED, exec(&command, &[], Vec::new()).1)
 }
 
 /// Entry point of `mosrun`. Returns only if the command could not be run.
 pub fn main() -> ExitCode {
     let mut args: Args = command_line::arguments::parse();
+    if args.checkpoints.take_restart() {
+        (args.command, args.best, args.on) = (Vec::new(), false, None);
+    }
     match args.checkpoints.inspection().and_then(|shown| Ok((shown, args.checkpoints.restoration()?))) {
         Ok((Some(command), _)) => return fail(None, exec(&command, &[], Vec::new())),
         Ok((None, command)) => args.command.extend(command),
@@ -152,10 +158,16 @@ pub fn main() -> ExitCode {
         let error = output::error(ErrorKind::Usage, "nothing was started", "there is no command", next);
         return output::fail("mosrun", &error);
     }
-    let wishes = match args.checkpoints.wishes().and_then(|wishes| args.keep(wishes)) {
+    let wishes = match args.checkpoints.wishes() {
         Ok(wishes) => wishes,
         Err(error) => return fail(None, (FAILED, error)),
     };
+    if let Some(wishes) = wishes.as_ref().filter(|_| args.spread && !args.checkpoints.is_kept()) {
+        return fail(None, become_keeper(&args, wishes));
+    }
+    if wishes.is_some() {
+        checkpoints::warn_of_pipe();
+    }
     let detached = match args.detach.begin() {
         Ok(Part::Job(detached)) => detached,
         Ok(Part::Parent(status)) => return status,

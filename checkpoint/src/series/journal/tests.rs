@@ -194,7 +194,8 @@ impl Job {
     }
 
     fn rename_away(&self, stay: &mut Writer, from: &str, to: &str) {
-        for entry in [Entry::now(), Entry::Note(self.note(from, Undo::Rename(self.path(to).into(), false)))] {
+        let note = Note { folder: None, ..self.note(from, Undo::Rename(self.path(to).into(), false)) };
+        for entry in [Entry::now(), Entry::Note(note)] {
             stay.add(&entry, &[]).expect("written");
         }
         fs::rename(self.path(from), self.path(to)).expect("renamed");

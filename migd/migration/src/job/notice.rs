@@ -2,7 +2,7 @@
 //!
 //! A killed process says nothing itself, and a pipeline with a missing member would end as if all were well.
 
-use crate::ledger::{Ledger, Line};
+use crate::keeper::ledger::{Ledger, Line};
 use linux::fd::copy_of;
 use nix::errno::Errno;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};

@@ -6,7 +6,7 @@ use super::input::Pipe;
 use super::mounts::Mounts;
 use super::names::Names;
 use super::{Marked, Question};
-use crate::ledger::Ledger;
+use crate::keeper::ledger::Ledger;
 use checkpoint::cli::handover::restorers;
 use checkpoint::image::streams::Input;
 use checkpoint::series::journal::{self, Entry, Origin, Secret, Writer};

@@ -131,6 +131,7 @@ fn the_keeper_passes_on_what_a_job_without_it_would_give() {
     };
     assert_eq!(said("$m sh -c 'exit 121'; echo $?"), "121\n");
     assert_eq!(said("$m sh -c 'kill -TERM $$'; echo $?"), "143\n");
+    assert_eq!(said("env --ignore-signal=CHLD $m sh -c 'exit 3'; echo $?"), "3\n");
     assert_eq!(said("$m no-such-program; echo $?"), "127\n");
     assert_eq!(said("($m yes; echo $? >status) | head -n 1; cat status"), "y\n141\n");
     assert_eq!(said("$m head -c 300M /dev/zero | wc -c"), "314572800\n");

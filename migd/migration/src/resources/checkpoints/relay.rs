@@ -59,7 +59,7 @@ fn relay(way: Way, from: &mut dyn Read, to: &mut dyn Write, mut passed: impl Rea
 }
 
 /// Leaves out what had `passed`, and writes the first bytes that are new. Returns whether the input has ended before any.
-pub fn skip(from: &mut dyn Read, to: &mut dyn Write, passed: &mut dyn Read) -> io::Result<bool> {
+pub(crate) fn skip(from: &mut dyn Read, to: &mut dyn Write, passed: &mut dyn Read) -> io::Result<bool> {
     let (mut new, mut old, mut line) = (vec![0; STEP], Vec::new(), Vec::new());
     loop {
         let read = from.read(&mut new)?;
@@ -104,7 +104,7 @@ impl Read for Source<'_> {
 }
 
 /// The output, whose description may not wait either.
-pub struct Sink<'a>(pub &'a File);
+pub(crate) struct Sink<'a>(pub &'a File);
 
 impl Write for Sink<'_> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {

@@ -1,6 +1,6 @@
-//! Tells the *keeper* of a spread job with checkpoints what it needs to start the job again.
+//! Tells the keeper of a job what it needs to start the job again.
 //!
-//! The keeper is the `mosrun` that stays as the job's parent. It has a file in memory, the ledger, to which the watcher and the
+//! The keeper has a file in memory, the ledger, to which the watcher and the
 //! shepherds add lines. They find it by its name among the keeper's descriptors, so a keeper that is stopped holds nobody up.
 //!
 //! The keeper stands in the pipes of the job's output. It moves their bytes into a *spool* with splice(2), which holds the pipe's lock.

@@ -1,9 +1,9 @@
 //! Stands in the pipes of the job's output, and leaves out what a job that has started again writes a second time.
 
+use super::ledger;
+use crate::relay::{self, Sink};
 use linux::fork::{Side, exit_now, fork};
 use linux::{close_range, pipe};
-use migration::ledger;
-use migration::relay::{self, Sink};
 use nix::errno::Errno;
 use nix::fcntl::{FallocateFlags, fallocate};
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
@@ -13,7 +13,7 @@ use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::{self, PipeReader, PipeWriter, Read, Seek, SeekFrom};
 use std::os::fd::{AsFd, AsRawFd, RawFd};
-use std::os::unix::fs::{FileExt, FileTypeExt};
+use std::os::unix::fs::{FileExt, FileTypeExt, MetadataExt};
 
 /// Most bytes of one output that are kept since a checkpoint.
 const MOST_KEPT: u64 = 256 << 20;
@@ -32,7 +32,7 @@ pub struct Output {
 
 /// The pipe into which one run of the job writes, and all that has come out of it.
 pub struct Tap {
-    /// This is closed first: the [ledger](migration::ledger) needs the pipe of each spool.
+    /// This is closed first: the [ledger](super::ledger) needs the pipe of each spool.
     spool: File,
     pipe: PipeReader,
     /// The spool's length, and how much of its beginning is forgotten.
@@ -97,6 +97,10 @@ impl Read for Reading<'_> {
     }
 }
 
+fn identity(file: &File) -> Option<(u64, u64)> {
+    file.metadata().ok().map(|found| (found.dev(), found.ino()))
+}
+
 impl Output {
     pub fn all() -> io::Result<Vec<Output>> {
         let mut all: Vec<Output> = Vec::new();
@@ -105,7 +109,7 @@ impl Output {
             let kind = to.metadata()?.file_type();
             let is_closed =
                 || access(format!("/proc/self/fd/{}", to.as_raw_fd()).as_str(), AccessFlags::W_OK).is_err();
-            match all.iter_mut().find(|known| crate::identity(&known.to) == crate::identity(&to)) {
+            match all.iter_mut().find(|known| identity(&known.to) == identity(&to)) {
                 Some(known) => known.streams.push(stream.as_raw_fd()),
                 None if kind.is_fifo() || kind.is_socket() || kind.is_file() && is_closed() => {
                     all.push(Output { to, streams: vec![stream.as_raw_fd()], ahead: Box::new(io::empty()) })
@@ -159,7 +163,7 @@ impl Output {
     /// Leaves a process in the pipe, if programs that the job has left in the background still have it.
     pub fn leave(&self, Tap { spool, mut pipe, .. }: Tap) -> io::Result<()> {
         drop(spool);
-        if linux::fd::events_now(pipe.as_fd(), nix::libc::POLLIN as u16)? != nix::libc::POLLHUP as u16
+        if linux::fd::events_now(pipe.as_fd(), libc::POLLIN as u16)? != libc::POLLHUP as u16
             && let Side::Child = fork(0, None)?
         {
             // The readers of this process' other pipes must not wait for it.

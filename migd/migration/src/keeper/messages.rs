@@ -3,7 +3,6 @@
 //! A restore opens the job's files anew, and cuts them back. From then on, the keeper's own position in such a file is wrong, and so is
 //! that of the shell which has opened it.
 
-use command_line::output::clean;
 use std::fs::File;
 use std::io::{self, Seek, SeekFrom, Write};
 use std::os::fd::AsFd;
@@ -52,7 +51,8 @@ impl Messages {
     }
 
     fn add(&mut self, text: &str) {
-        self.waiting += &format!("mosrun: {}\n", Vec::from_iter(text.lines().map(clean)).join("\n"));
+        self.waiting +=
+            &format!("mosrun: {}\n", text.replace(|letter: char| letter.is_control() && letter != '\n', "?"));
     }
 
     fn write(&mut self) {
