@@ -19,6 +19,9 @@ use wire::control::{Destination, Plan};
 const STARTS_EVERY: Duration = Duration::from_millis(10);
 const FIRST_LIMIT: Duration = Duration::from_secs(10);
 
+/// The pauses between attempts while the processes are at home. Their shepherds have their pipes for a moment after they have left the daemon.
+const PAUSES: [Duration; 2] = [Duration::from_millis(50), Duration::from_millis(250)];
+
 /// Starts a task for each spread job with checkpoints that has none.
 pub fn begin(daemon: &Arc<Daemon>) {
     let new = daemon.lock().jobs.take_unattended();
@@ -80,6 +83,12 @@ pub async fn take(daemon: &Arc<Daemon>, id: u64, first: i32, destination: Destin
             daemon.lock().jobs.claim(first, id);
             if let Some(why) = came.err().filter(|_| tree::lives(*pid)) {
                 return Err(format!("process {pid} has not come home from {node} for it: {why}"));
+            }
+        }
+        for pause in PAUSES {
+            match take_together(daemon, id, first, destination.clone()).await {
+                Err(_) if tree::lives(first) => tokio::time::sleep(pause).await,
+                outcome => return outcome,
             }
         }
         take_together(daemon, id, first, destination).await

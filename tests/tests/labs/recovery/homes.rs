@@ -49,7 +49,8 @@ fn end_counter(lab: &Lab, node: &str) {
     // A job that has just come runs before the daemon lists it.
     wait_until("its number", || as_user(lab, node, &format!("test -n \"{number}\"")).status == 0);
     let script = format!("job=job:{number}; touch end; mosctl wait $job");
-    assert_eq!(as_user(lab, node, &script).status, 3, "{}", lab.log(node));
+    let waited = as_user(lab, node, &format!("mosctl jobs --cluster count; {script}"));
+    assert_eq!(waited.status, 3, "{}{}", waited.stdout, waited.stderr);
     assert_eq!(as_user(lab, node, "seq $(wc -l <log) | cmp - log && ls -A").ok(), "end\nlog\n");
 }
 
