@@ -46,11 +46,13 @@ fn end_counter(lab: &Lab, node: &str) {
     await_counting(lab, node);
     // The name would be in doubt beside a dead node.
     let number = "$(mosctl jobs --cluster count 2>/dev/null | sed -n 's/.*, number \\([0-9]*\\) .*/\\1/p')";
-    // A job that has just come runs before the daemon lists it.
-    wait_until("its number", || as_user(lab, node, &format!("test -n \"{number}\"")).status == 0);
+    // A daemon that has just started lists the ended originals until its next look.
+    wait_until("one job of that name", || {
+        as_user(lab, node, &format!("set -- {number}; test $# = 1")).status == 0
+    });
     let script = format!("job=job:{number}; touch end; mosctl wait $job");
-    let waited = as_user(lab, node, &format!("mosctl jobs --cluster count; {script}"));
-    assert_eq!(waited.status, 3, "{}{}", waited.stdout, waited.stderr);
+    let waited = as_user(lab, node, &script);
+    assert_eq!(waited.status, 3, "{}{}", waited.stderr, lab.log(node));
     assert_eq!(as_user(lab, node, "seq $(wc -l <log) | cmp - log && ls -A").ok(), "end\nlog\n");
 }
 
