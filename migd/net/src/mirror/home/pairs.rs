@@ -20,11 +20,10 @@ use std::time::{Duration, Instant};
 /// The key of connection 0 in the poller. Those of the connections themselves are below, and those of doors above.
 pub const FIRST_KEY: u64 = 1 << 61;
 
-/// A connection is busy after so many messages.
+/// An attempt is made after each so many messages. So a connection whose other end has just left home is paired as soon as it is busy.
 const BUSY: u32 = 16;
 
-/// The first and the longest pause: after nobody has listened, and after a pairing has failed.
-const AFTER_NOBODY: [Duration; 2] = [Duration::from_millis(2), Duration::from_millis(250)];
+/// The first and the longest pause after a pairing has failed.
 const AFTER_FAILURE: [Duration; 2] = [Duration::from_secs(2), Duration::from_mins(10)];
 
 /// Room for all that a guest can have unread. So no note has to wait.
@@ -43,19 +42,18 @@ enum State {
 struct Pair {
     state: State,
     messages: u32,
-    /// The time before which no attempt is made, and the last of either pause.
+    /// The time before which no attempt is made, and the last pause.
     rests_until: Option<Instant>,
-    pauses: [Duration; 2],
+    pause: Duration,
     /// The host may have sent bytes that the real socket lacks.
     is_bypassed: bool,
 }
 
 impl Pair {
-    fn rest(&mut self, has_failed: bool) {
-        let [first, longest] = if has_failed { AFTER_FAILURE } else { AFTER_NOBODY };
-        let pause = &mut self.pauses[usize::from(has_failed)];
-        *pause = (*pause * 2).clamp(first, longest);
-        self.rests_until = Some(Instant::now() + *pause);
+    fn rest(&mut self) {
+        let [first, longest] = AFTER_FAILURE;
+        self.pause = (self.pause * 2).clamp(first, longest);
+        self.rests_until = Some(Instant::now() + self.pause);
     }
 }
 
@@ -96,7 +94,7 @@ impl Pairs {
         let is_due = pair.messages >= BUSY
             && matches!(pair.state, State::Alone)
             && pair.rests_until.is_none_or(|until| until <= Instant::now());
-        is_due.then(|| pair.rest(false))?;
+        is_due.then(|| pair.messages = 0)?;
         let name = format!("\0migd pair {job} {} {}", local.min(peer), local.max(peer));
         let name = [&(libc::AF_UNIX as u16).to_ne_bytes(), name.as_bytes()].concat();
         let made = socket::make(libc::AF_UNIX, libc::SOCK_SEQPACKET | libc::SOCK_NONBLOCK, 0).ok()?;
@@ -124,7 +122,7 @@ impl Pairs {
                 .is_ok()
             && self.poller.watch(other.as_fd(), FIRST_KEY + id, EpollFlags::EPOLLIN).is_ok();
         let Some(origins) = is_ready.then(origins).flatten() else {
-            pair.rest(true);
+            pair.rest();
             return None;
         };
         (pair.state, self.paired) = (State::Paired(Some(other)), self.paired + 1);
@@ -137,8 +135,10 @@ impl Pairs {
             return;
         };
         self.paired -= 1;
-        *pair = Pair { pauses: [Duration::ZERO, pair.pauses[1]], ..Pair::default() };
-        pair.rest(has_failed);
+        *pair = Pair { pause: pair.pause, ..Pair::default() };
+        if has_failed {
+            pair.rest();
+        }
     }
 
     /// Passes a note of the host's on. An error: it is lost, so the connection cannot go on.
