@@ -168,6 +168,8 @@ impl Outgoing {
         if state.has_rest {
             self.changed.notify_all();
         }
+        // The reader needs this lock for each frame, and a sender that never pauses would take it again at once.
+        MutexGuard::unlock_fair(state);
         Ok(())
     }
 
