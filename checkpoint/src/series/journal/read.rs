@@ -28,7 +28,7 @@ impl Stored {
     }
 }
 
-/// What is kept with a note.
+/// The bytes and the time of a note.
 #[derive(Debug, Clone)]
 pub(super) struct Kept {
     pub bytes: Stored,

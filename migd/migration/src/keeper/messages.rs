@@ -12,7 +12,7 @@ pub struct Messages {
     files: Vec<File>,
     is_in_file: bool,
     has_restarted: bool,
-    /// What is told at the job's end.
+    /// The messages that wait for the job's end.
     waiting: String,
 }
 

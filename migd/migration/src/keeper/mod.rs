@@ -58,7 +58,7 @@ pub struct KeeperArgs {
 pub fn main(args: &KeeperArgs) -> ExitCode {
     /// The status of `mosrun` when it fails itself.
     const FAILED: u8 = 125;
-    // Whoever ends the daemons by their name must not end a user's job.
+    // The name keeps `pkill migd` from ending a user's job.
     let _ = nix::sys::prctl::set_name(c"mosrun");
     let Err(error) = Keeper::new(args).and_then(Keeper::keep);
     eprintln!("mosrun: the job cannot be kept\n  why:  {error}\n  next: try again");

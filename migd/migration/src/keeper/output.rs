@@ -26,7 +26,7 @@ const FORGET_EVERY: u64 = 4 << 20;
 pub struct Output {
     to: File,
     streams: Vec<RawFd>,
-    /// What the reader has got beyond the job's present state.
+    /// The bytes that the reader has got beyond the job's present state.
     ahead: Box<dyn Read + Send>,
 }
 

@@ -29,7 +29,7 @@ const OF_PATH: [(i32, i32); 13] = [
     (IPPROTO_TCP, libc::TCP_USER_TIMEOUT),
 ];
 
-/// Those that change what the program's own calls do.
+/// The options that change what the program's own calls do.
 const OF_CALLS: [(i32, i32); 11] = [
     (SOL_SOCKET, libc::SO_REUSEADDR),
     (SOL_SOCKET, libc::SO_REUSEPORT),
@@ -48,7 +48,7 @@ const OF_CALLS: [(i32, i32); 11] = [
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Wanted {
     All,
-    /// Those that the mirror of a connection needs.
+    /// The options that the mirror of a connection needs.
     OfCalls,
 }
 

@@ -107,7 +107,7 @@ impl Looking {
         linux::threads::spawn("connections", look).map(Looking)
     }
 
-    /// Those that are still there and fit, by their inode numbers.
+    /// The connections that are still there and fit, by their inode numbers.
     pub fn end(self) -> HashMap<u64, Description> {
         self.0.join().unwrap_or_default()
     }

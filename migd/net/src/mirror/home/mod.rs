@@ -196,7 +196,7 @@ struct Sockets {
     ready: VecDeque<Id>,
     /// The connections of a move from home that the pump is to watch while the target rebuilds the processes.
     early: Vec<Id>,
-    /// Those for which that has failed.
+    /// The connections that the pump has yet to watch for the next host.
     unattached: Vec<Id>,
     /// The keys of sockets that need the job at home, each with the time at which the pump asks for that again.
     stuck: HashMap<Id, Instant>,
