@@ -11,6 +11,7 @@
 //! | [`evict`] | how a node is emptied by a deadline |
 //! | [`family`] | which processes of a job move together |
 //! | [`gossip`] | how nodes hear of each other's load |
+//! | [`services`] | where the copies of a service run, and which of them may |
 //! | [`Habits`] | the CPU time that a command needs, if its last runs agree |
 //! | [`MoveOutcomes`] | whether moves help a process |
 //! | [`Returns`] | how long a process can do without its home |
@@ -23,5 +24,6 @@
 
 mod balance;
 pub mod queue;
+pub mod services;
 
 pub use balance::*;

@@ -6,17 +6,21 @@ use crate::checkpoints::watcher;
 use crate::guests::quota::parent_groups;
 use crate::jobs::lookup;
 use crate::node::users::Caller;
-use crate::{Daemon, shepherds};
+use crate::services::leases;
+use crate::{Daemon, addresses, rehoming, shepherds};
 use api::{Request, Response};
 use cluster_key::preamble::PreambleKind;
 use nix::libc;
 use nix::unistd::{Gid, User, getgrouplist};
 use parking_lot::Mutex;
-use queue::{Cluster, CpuQuota, Followed, Gateway, Later, Members, Offer, Owner, Pulse, Stream};
+use queue::{
+    Claim, Cluster, CpuQuota, Followed, Gateway, Later, Members, Offer, Owner, Pulse, Stream, Table,
+};
+use queue_api::services::ProxyState;
 use std::collections::HashMap;
 use std::ffi::CString;
 use std::io;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::net::{UnixListener, UnixStream};
@@ -169,6 +173,35 @@ impl Cluster for Link {
 
     fn set_reserved(&self, cpus: u32, bytes: u64) {
         self.0.lock().own.reserve_for_queue(cpus, bytes);
+    }
+
+    fn loads(&self) -> Vec<(String, f64, f64)> {
+        self.0.lock().nodes().into_iter().map(|node| (node.name, node.cpus, node.runnable)).collect()
+    }
+
+    fn lease(self: Arc<Self>, claim: Claim) -> Later<'static, bool> {
+        Box::pin(async move { leases::ask(&self.0, claim).await })
+    }
+
+    fn give_address(
+        self: Arc<Self>,
+        pid: i32,
+        ip: IpAddr,
+        is_again: bool,
+    ) -> Later<'static, Result<(), String>> {
+        Box::pin(async move { addresses::grant_to_copy(&self.0, pid, ip, is_again).await })
+    }
+
+    fn rehome(self: Arc<Self>, serial: u64) -> Later<'static, ()> {
+        Box::pin(async move { rehoming::queued::rebalance(&self.0, serial).await })
+    }
+
+    fn set_table(&self, table: Table) {
+        self.0.services().table.send_replace(table);
+    }
+
+    fn proxy(&self) -> tokio::sync::watch::Receiver<ProxyState> {
+        self.0.services().state.subscribe()
     }
 
     fn move_job(

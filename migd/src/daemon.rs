@@ -1,6 +1,6 @@
 //! The daemon's start and stop.
 
-use crate::api::{page, server, settings};
+use crate::api::{page, server, settings, traffic};
 use crate::balancer::{clearing, driver, eviction};
 use crate::checkpoints::{self, takeover};
 use crate::cluster::{load_gossip, membership, peers, seeds};
@@ -11,7 +11,7 @@ use crate::jobs::{lookup, registry};
 use crate::moves::{home_shepherds, rescue, retreats};
 use crate::node::{processes, service_manager, switches};
 use crate::start::binding;
-use crate::{Daemon, ReadSettings, State, batch, port, rehoming, sampler, shepherds, shutdown};
+use crate::{Daemon, ReadSettings, State, batch, port, rehoming, sampler, services, shepherds, shutdown};
 use anyhow::Context;
 use api::advice::advised;
 use api::client::LOCK_FILE;
@@ -115,6 +115,8 @@ async fn serve(config: Config, read_settings: ReadSettings) -> anyhow::Result<()
     sampler::start(&daemon)?;
     find_shepherds(&daemon);
     batch::start(&daemon)?;
+    traffic::start(&daemon)?;
+    services::start(&daemon);
     tokio::spawn(port::run(Arc::clone(&daemon), listener, key.server_config()?.into(), key.welcome()?));
     tokio::spawn(membership::run(Arc::clone(&daemon), start_number, inputs));
     tokio::spawn(seeds::run(Arc::clone(&daemon)));
@@ -170,6 +172,7 @@ fn find_shepherds(daemon: &Arc<Daemon>) {
 
 /// Evacuates a machine that shuts down. Brings processes home and sends guests home as far as time allows, takes last checkpoints, and leaves the cluster.
 async fn stop(daemon: &Arc<Daemon>) {
+    services::floating::give_up(daemon).await;
     if !daemon.config.shared.is_empty() && shutdown::is_under_way().await {
         tracing::info!("the machine shuts down: jobs get other homes");
         service_manager::tell(&format!(
@@ -200,6 +203,7 @@ async fn stop(daemon: &Arc<Daemon>) {
     }
     let _ = fs::remove_file(&daemon.config.socket);
     let _ = fs::remove_file(queue_api::client::socket_beside(&daemon.config.socket));
+    let _ = fs::remove_file(api::traffic::socket_beside(&daemon.config.socket));
 }
 
 fn make_folder(path: &Path, mode: u32) -> anyhow::Result<()> {

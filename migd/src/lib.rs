@@ -12,7 +12,7 @@
 //! | `start`, `sampler` | takes in new jobs; looks at `/proc` every second |
 //! | `balancer`, `checkpoints` | carries out what `loadsched` decides; keeps a shepherd with each job that has checkpoints |
 //! | `moves` | migrations of this home's processes, and their home shepherds |
-//! | `addresses` | grants jobs addresses of their own |
+//! | `addresses`, `services` | grants jobs addresses of their own; this node's proxy, and the leases of services' copies |
 //! | `jobs`, `guests` | this home's processes; other homes' processes on this node |
 //! | `cluster`, `events` | the other nodes; what has happened |
 //! | `node`, `shepherds` | this machine; the start of shepherds |
@@ -37,6 +37,7 @@ mod node;
 mod port;
 mod rehoming;
 mod sampler;
+mod services;
 mod shepherds;
 mod shutdown;
 mod start;
@@ -69,6 +70,7 @@ use crate::node::switches::Orders;
 use crate::node::users::Users;
 use crate::port::relayed::Relayed;
 use crate::rehoming::arriving::Adoptions;
+use crate::services::Services;
 use ::api::{MigrationInfo, NodeInfo};
 use parking_lot::{Mutex, MutexGuard};
 use setup::config::Config;
@@ -118,6 +120,11 @@ impl Daemon {
     fn claims(&self) -> Arc<Claims> {
         Arc::clone(&self.lock().claims)
     }
+
+    /// This node's part in services, which has locks of its own.
+    fn services(&self) -> Arc<Services> {
+        Arc::clone(&self.lock().services)
+    }
 }
 
 /// The parts that change together. Only questions that span several of them are answered here.
@@ -134,6 +141,7 @@ struct State {
     homes: Homes,
     adoptions: Adoptions,
     claims: Arc<Claims>,
+    services: Arc<Services>,
     events: Events,
     policy: Policy,
 }
@@ -171,6 +179,7 @@ impl State {
             homes: Homes::default(),
             adoptions: Adoptions::default(),
             claims: Arc::new(Claims::load(&config.state_dir)),
+            services: Arc::new(Services::load(&config.state_dir)),
             events: Events::new(&config.name),
             policy: Policy::default(),
         })

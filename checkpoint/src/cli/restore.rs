@@ -79,6 +79,9 @@ pub struct RestoreArguments {
     /// Print only errors: the standard error is also that of the process
     #[arg(short, long)]
     quiet: bool,
+    /// Leave it in the control groups of this command, for the queue
+    #[arg(long, hide = true)]
+    own_groups: bool,
     /// Take a job over from another home, for migd
     #[arg(long, hide = true, conflicts_with_all = ["detach", "dry_run"])]
     take_over: bool,
@@ -124,6 +127,7 @@ pub fn run(arguments: &RestoreArguments, carrier: &Carrier) -> Result<ExitCode, 
         truncate_outputs: arguments.truncate_outputs,
         again: place::was_restored(&location),
         is_trial: arguments.dry_run,
+        own_groups: arguments.own_groups,
         empty_root: None,
     };
     let request = Request { arguments, newest: &newest, location, before: &before, how };

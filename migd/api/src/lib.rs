@@ -24,6 +24,7 @@ mod request;
 mod response;
 mod snapshot;
 pub mod spelling;
+pub mod traffic;
 
 pub use error::{ApiError, Blocker, ErrorKind, error};
 pub use limits::{MAX_COMMAND, MAX_PLACES, MAX_TEXT, is_job_name, program_of, shortened, shortened_command};

@@ -38,6 +38,8 @@ pub enum PreambleKind {
     Queue = 5,
     /// A connection of a job that gets this node as its home.
     Adoption = 6,
+    /// A user of another node looks at the traffic of jobs.
+    Traffic = 7,
 }
 
 /// Length of a [`Preamble`], bytes.
@@ -66,6 +68,7 @@ impl Preamble {
             4 => PreambleKind::Join,
             5 => PreambleKind::Queue,
             6 => PreambleKind::Adoption,
+            7 => PreambleKind::Traffic,
             _ => return None,
         };
         let mut token = [0; 16];

@@ -37,12 +37,24 @@ impl Runs {
         }
     }
 
+    /// The processes of all runs. Without a launcher there are none.
+    pub async fn processes(&self) -> Vec<link::Processes> {
+        async { link::read(&mut self.call(&Caller::Processes).await?).await }.await.unwrap_or_default()
+    }
+
     /// Has the server choose another home for a run, which is none of the `refusers`. An error is the reason why the run stays.
     pub async fn leave(&self, serial: Serial, refusers: &[String]) -> Result<(Departure, Hold), String> {
         let ended = |_| "it has ended".to_string();
         let mut stream = self.call(&Caller::Leave(serial, refusers.into())).await.map_err(ended)?;
         let departure: Result<Departure, String> = link::read(&mut stream).await.map_err(ended)?;
         Ok((departure?, Hold(stream)))
+    }
+
+    /// Has a run that is the copy of a service started elsewhere, if another node has room. Returns when it has ended here, or stays.
+    pub async fn replace(&self, serial: Serial) {
+        if let Ok(mut stream) = self.call(&Caller::Replace(serial)).await {
+            let _ = link::read::<()>(&mut stream).await;
+        }
     }
 
     /// Has the launcher start the `migckpt` that takes a run over. Returns the connection to that.

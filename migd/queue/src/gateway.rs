@@ -7,7 +7,7 @@
 
 use crate::launcher_link::LauncherLink;
 use crate::link::{self, Caller, Owner, Stream};
-use crate::server::{Dial, Service};
+use crate::server::{Dial, Handle};
 use crate::store::Location;
 use crate::{Cluster, Runs, error};
 use anyhow::{Context, Result, anyhow, bail};
@@ -46,7 +46,7 @@ pub struct Gateway {
     config: Config,
     cluster: Arc<dyn Cluster>,
     launcher: LauncherLink,
-    service: Mutex<Option<Service>>,
+    handle: Mutex<Option<Handle>>,
     /// The node that has served the queue last.
     server: parking_lot::Mutex<Option<String>>,
 }
@@ -60,7 +60,7 @@ impl Gateway {
         let server = config.queue.node.clone().filter(|_| config.queue.database.is_none()).or(remembered);
         let launcher = LauncherLink::new(&config, Arc::clone(&cluster));
         let gateway =
-            Arc::new(Gateway { config, cluster, launcher, service: Mutex::default(), server: server.into() });
+            Arc::new(Gateway { config, cluster, launcher, handle: Mutex::default(), server: server.into() });
         tokio::spawn(Arc::clone(&gateway).resume());
         gateway
     }
@@ -69,7 +69,7 @@ impl Gateway {
         self.launcher.find_again().await;
         let (has_postgres, mut last_failure) = (self.config.queue.database.is_some(), String::new());
         while has_postgres || (self.file().exists() && self.is_server()) {
-            match self.service().await.map_err(|error| format!("{error:#}")) {
+            match self.handle().await.map_err(|error| format!("{error:#}")) {
                 Ok(_) if !has_postgres => return,
                 Err(failure) if failure != last_failure => {
                     tracing::error!(failure, "the queue's database cannot be used");
@@ -110,9 +110,9 @@ impl Gateway {
     }
 
     /// The server of this node, which is started if it may be. `None`: another node serves the queue.
-    async fn service(self: &Arc<Self>) -> Result<Option<Service>> {
-        let mut service = self.service.lock().await;
-        if !service.as_ref().is_some_and(Service::lives) {
+    async fn handle(self: &Arc<Self>) -> Result<Option<Handle>> {
+        let mut handle = self.handle.lock().await;
+        if !handle.as_ref().is_some_and(Handle::lives) {
             let location = match &self.config.queue.database {
                 Some(url) => Location::Postgres(url.clone()),
                 None if self.is_server() => {
@@ -125,10 +125,10 @@ impl Gateway {
                 let gateway = Arc::clone(&gateway);
                 Box::pin(async move { gateway.to_launcher(&node, caller).await })
             });
-            *service = Service::start(&self.config, Arc::clone(&self.cluster), dial, location).await?;
-            service.iter().try_for_each(|_| self.remember(&self.config.name))?;
+            *handle = Handle::start(&self.config, Arc::clone(&self.cluster), dial, location).await?;
+            handle.iter().try_for_each(|_| self.remember(&self.config.name))?;
         }
-        Ok(service.clone())
+        Ok(handle.clone())
     }
 
     /// Connects to another daemon. Returns also its answer.
@@ -174,10 +174,10 @@ impl Gateway {
         if name != self.config.name {
             return Ok(self.hail(&name, &Hail::Client(owner.clone(), self.config.name.clone())).await?.0);
         }
-        let (service, owner) =
-            (self.service().await?.context("another node is taking the queue over")?, owner.clone());
+        let (handle, owner) =
+            (self.handle().await?.context("another node is taking the queue over")?, owner.clone());
         let (ours, theirs) = tokio::io::duplex(256 << 10);
-        tokio::spawn(async move { service.serve(Box::new(theirs), owner, &name).await });
+        tokio::spawn(async move { handle.serve(Box::new(theirs), owner, &name).await });
         Ok(Box::new(ours))
     }
 
@@ -238,10 +238,10 @@ impl Gateway {
                 answer(Ok(name.unwrap_or_default())).await?;
             }
             Hail::Client(owner, node) => {
-                let service =
-                    self.service().await.and_then(|service| service.context("it does not serve the queue"));
-                answer(service.as_ref().map(|_| String::new())).await?;
-                service?.serve(stream, owner, &node).await?;
+                let handle =
+                    self.handle().await.and_then(|handle| handle.context("it does not serve the queue"));
+                answer(handle.as_ref().map(|_| String::new())).await?;
+                handle?.serve(stream, owner, &node).await?;
             }
             Hail::Launcher(caller, node) => {
                 let launcher = async {

@@ -102,7 +102,25 @@ async fn serve(cluster: Arc<dyn Cluster>, mut stream: UnixStream) {
             sleep(Duration::from_millis(if pulse.offer.memory == 0 { 20 } else { 1000 })).await;
         }
     };
+    let proxy = async {
+        let mut proxy = cluster.proxy();
+        proxy.mark_changed();
+        while proxy.changed().await.is_ok() {
+            let _ = to_launcher.send(FromDaemon::Proxy(proxy.borrow_and_update().clone()));
+        }
+    };
     let arrived = |message| match message {
+        ToDaemon::Table(table) => cluster.set_table(table),
+        ToDaemon::Rehome(serial) => drop(tokio::spawn(Arc::clone(&cluster).rehome(serial))),
+        ToDaemon::Lease(number, claim) => {
+            let (asking, to_launcher) = (Arc::clone(&cluster).lease(claim), to_launcher.clone());
+            tokio::spawn(async move { to_launcher.send(FromDaemon::Leased(number, asking.await)) });
+        }
+        ToDaemon::Address(pid, ip, is_again) => {
+            let (giving, to_launcher) =
+                (Arc::clone(&cluster).give_address(pid, ip, is_again), to_launcher.clone());
+            tokio::spawn(async move { to_launcher.send(FromDaemon::Moved(pid, giving.await)) });
+        }
         ToDaemon::Reserved(cpus, bytes) => cluster.set_reserved(cpus, bytes),
         ToDaemon::Move(pid, node, quota) => {
             let (moving, to_launcher) =
@@ -111,7 +129,7 @@ async fn serve(cluster: Arc<dyn Cluster>, mut stream: UnixStream) {
         }
     };
     if link::write(&mut stream, &Caller::Daemon).await.is_ok() {
-        tokio::select! { () = pulses => {}, () = follows => {}, _ = link::exchange(stream, outgoing, arrived) => {} }
+        tokio::select! { () = pulses => {}, () = follows => {}, () = proxy => {}, _ = link::exchange(stream, outgoing, arrived) => {} }
     }
     cluster.set_reserved(0, 0);
 }

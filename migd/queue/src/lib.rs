@@ -21,12 +21,13 @@ mod store;
 pub use evacuation::{Hold, Runs};
 pub use gateway::Gateway;
 pub use launcher::{make_cpu_group, scratch_prefix};
-pub use link::{Arrival, Departure, Listed};
+pub use link::{Arrival, Claim, Departure, Listed, Pool, Processes, Table};
 pub use link::{CpuQuota, Followed, Offer, Owner, Pulse, Stream, read as read_frame, write as write_frame};
 
 use api::{ApiError, ErrorKind};
+use queue_api::services::ProxyState;
 use std::io;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::pin::Pin;
 use std::sync::Arc;
 
@@ -62,6 +63,23 @@ pub trait Cluster: Send + Sync {
         node: String,
         quota: CpuQuota,
     ) -> Later<'static, Result<(), String>>;
+    /// The nodes with their CPUs, and the mean numbers of their threads that want one.
+    fn loads(&self) -> Vec<(String, f64, f64)>;
+    /// Asks all nodes for a lease. Returns whether a quorum has granted it.
+    fn lease(self: Arc<Self>, claim: Claim) -> Later<'static, bool>;
+    /// Gives the network namespace of a process an address. `is_again`: a node that is silent may have had it for the same copy.
+    fn give_address(
+        self: Arc<Self>,
+        pid: i32,
+        ip: IpAddr,
+        is_again: bool,
+    ) -> Later<'static, Result<(), String>>;
+    /// Tries to give a run of this node's launcher another home.
+    fn rehome(self: Arc<Self>, serial: u64) -> Later<'static, ()>;
+    /// Has this node's proxy follow a table.
+    fn set_table(&self, table: Table);
+    /// The state of that proxy.
+    fn proxy(&self) -> tokio::sync::watch::Receiver<ProxyState>;
 }
 
 fn error(kind: ErrorKind, what: impl Into<String>, why: impl Into<String>, next: &str) -> ApiError {

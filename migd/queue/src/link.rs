@@ -3,12 +3,14 @@
 //! The server connects to the launcher of each node, through that node's daemon. A launcher keeps the end of a run until the server
 //! has it on disk, and tells all that it has when a server connects. So either side can die at any moment.
 
+use queue_api::services::{Health, ProxyState, Route, ServiceSpec};
 use queue_api::{Exit, Launch, Placement, Spec, StepEntry, frame};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::ffi::OsString;
 use std::io;
+use std::net::{IpAddr, SocketAddr};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::sync::mpsc;
 
@@ -57,6 +59,24 @@ pub enum Caller {
     Leave(Serial, Vec<String>),
     /// The daemon of a run's next home. The answer is a `Result<(), String>`, and then `migckpt` has the connection.
     Arrive(Arrival),
+    /// The daemon of a node that is evacuated wants a copy of a service started elsewhere, as it cannot move. The launcher hangs up
+    /// when the run has ended, or stays.
+    Replace(Serial),
+    /// The daemon wants a list of [`Processes`].
+    Processes,
+}
+
+/// The processes of a run on its launcher's node.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct Processes {
+    /// The name of its job, and its task as users write it.
+    pub names: [String; 2],
+    /// Its user.
+    pub uid: u32,
+    /// The node on which it runs.
+    pub node: String,
+    /// Their PIDs.
+    pub pids: Vec<i32>,
 }
 
 /// A run that the server has not written off.
@@ -145,8 +165,11 @@ pub struct Pulse {
 #[derive(Debug, Serialize, Deserialize)]
 pub enum FromDaemon {
     Pulse(Pulse),
-    /// The move of this process is over.
+    /// The move of this process is over, or it has its address.
     Moved(i32, Result<(), String>),
+    /// Whether the request for a lease with this number is granted.
+    Leased(u64, bool),
+    Proxy(ProxyState),
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -155,6 +178,56 @@ pub enum ToDaemon {
     Move(i32, String, CpuQuota),
     /// See [`Order::Reserved`].
     Reserved(u32, u64),
+    /// Asks the cluster for a lease. Each request has another number.
+    Lease(u64, Claim),
+    /// Gives the network namespace of a process an address. `true`: an earlier start of its copy has had that.
+    Address(i32, IpAddr, bool),
+    /// Gives this run another home.
+    Rehome(Serial),
+    Table(Table),
+}
+
+/// A request for the lease of a copy: see [`loadsched::services::Ledger::ask`].
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct Claim {
+    /// The copy.
+    pub name: String,
+    /// Its start.
+    pub start: Serial,
+    /// An earlier start that has ended.
+    pub ended: Option<Serial>,
+}
+
+/// What makes a run the copy of a service.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct Duty {
+    pub service: ServiceSpec,
+    pub number: u32,
+    pub port: u16,
+    /// It starts from its checkpoint, if it has one.
+    pub goes_on: bool,
+    /// It runs only as long as it has this lease.
+    pub claim: Option<Claim>,
+}
+
+/// What the proxies of all nodes are to do.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Table {
+    /// A later table has a larger one.
+    pub version: u64,
+    /// All routes.
+    pub routes: Vec<Route>,
+    /// The copies of their services, by the names of these.
+    pub pools: BTreeMap<String, Pool>,
+}
+
+/// The copies of a service that get requests.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Pool {
+    /// See [`ServiceSpec`].
+    pub max_requests: Option<u32>,
+    /// Their weights, by their endpoints.
+    pub weights: BTreeMap<SocketAddr, u32>,
 }
 
 /// The CPUs that all processes of a task have together on one node.
@@ -203,6 +276,9 @@ pub enum Order {
     Expect(Box<Part>),
     /// The answer to [`Report::Echo`].
     Echo,
+    /// The run that is started or expected next is a copy of a service.
+    Duty(Box<Duty>),
+    Table(Table),
 }
 
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -229,6 +305,8 @@ pub enum RunOrder {
     Rehome(Result<(String, Serial), String>),
     /// An expected run does not come, unless it has begun to.
     CallOff,
+    /// A copy of a service is to ask for another home.
+    Rebalance,
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -240,6 +318,7 @@ pub enum Report {
     Run(Serial, RunReport),
     /// Asks the server to answer behind all that it has ordered so far.
     Echo,
+    Proxy(ProxyState),
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -259,6 +338,10 @@ pub enum RunReport {
     Stayed(Serial),
     /// It was expected, and runs here now.
     Arrived,
+    /// The state of a copy, and the mean number of its threads that want a CPU. This comes at each change, and each second.
+    Health(Health, f64),
+    /// See [`Caller::Replace`]. A refusal is a [`RunOrder::Rehome`].
+    Unwanted,
 }
 
 /// A run that a launcher has.

@@ -74,26 +74,8 @@ fn job_with(daemon: &Daemon, ip: IpAddr) -> Option<String> {
 pub async fn grant(daemon: &Arc<Daemon>, caller: Caller, spec: &JobSpec) -> Result<(), ApiError> {
     let Some(ip) = spec.address else { return Ok(()) };
     let take = async {
-        check(daemon, caller, spec, ip)?;
-        let begun = Instant::now();
-        let network = loop {
-            match claim(daemon, caller.pid, ip).await {
-                Err(Refusal::Busy(_)) if begun.elapsed() < BUSY_LIMIT => {
-                    tokio::time::sleep(Duration::from_millis(rand::random_range(20..300))).await;
-                }
-                claimed => break claimed?,
-            }
-        };
-        let rival = blocking(move || match network.rival()? {
-            Some(rival) => network.abandon().map(|()| Some(rival)),
-            None => network.open().map(|()| None),
-        });
-        let Some(mac) = rival.await? else { return Ok(()) };
-        let mac = mac.map(|byte| format!("{byte:02x}")).join(":");
-        Err(Refusal::Firm(
-            format!("another machine has it, with the Ethernet address {mac}"),
-            "choose another address, and keep `job_addresses` free of other machines".into(),
-        ))
+        check(caller, spec)?;
+        take(daemon, caller.pid, ip, false).await
     };
     take.await.map_err(|refusal| {
         let (why, next) = match refusal {
@@ -104,9 +86,47 @@ pub async fn grant(daemon: &Arc<Daemon>, caller: Caller, spec: &JobSpec) -> Resu
     })
 }
 
-/// Refuses what this node can judge by itself.
-fn check(daemon: &Daemon, caller: Caller, spec: &JobSpec, ip: IpAddr) -> Result<(), Refusal> {
-    let refused = |why: &str, next: &str| Err(Refusal::Firm(why.into(), next.into()));
+/// Gives the copy of a service its address, or claims the one that it has brought from another home. `is_again`: see [`claim`].
+pub async fn grant_to_copy(daemon: &Arc<Daemon>, pid: i32, ip: IpAddr, is_again: bool) -> Result<(), String> {
+    if blocking(move || Network::of(pid)).await.is_ok_and(|network| network.is_some()) {
+        return adopt(daemon, ip).await;
+    }
+    let taken = take(daemon, pid, ip, is_again).await;
+    taken.map_err(|(Refusal::Busy(why) | Refusal::Firm(why, _))| {
+        format!("it cannot have the address {ip}: {why}")
+    })
+}
+
+/// Gives the empty network namespace of a process the address.
+async fn take(daemon: &Arc<Daemon>, pid: i32, ip: IpAddr, is_again: bool) -> Result<(), Refusal> {
+    check_node(daemon, ip)?;
+    let begun = Instant::now();
+    let network = loop {
+        match claim(daemon, pid, ip, is_again).await {
+            Err(Refusal::Busy(_)) if begun.elapsed() < BUSY_LIMIT => {
+                tokio::time::sleep(Duration::from_millis(rand::random_range(20..300))).await;
+            }
+            claimed => break claimed?,
+        }
+    };
+    let rival = blocking(move || match network.rival()? {
+        Some(rival) => network.abandon().map(|()| Some(rival)),
+        None => network.open().map(|()| None),
+    });
+    let Some(mac) = rival.await? else { return Ok(()) };
+    let mac = mac.map(|byte| format!("{byte:02x}")).join(":");
+    refused(
+        &format!("another machine has it, with the Ethernet address {mac}"),
+        "choose another address, and keep `job_addresses` free of other machines",
+    )
+}
+
+fn refused(why: &str, next: &str) -> Result<(), Refusal> {
+    Err(Refusal::Firm(why.into(), next.into()))
+}
+
+/// Refuses a job that can have no address.
+fn check(caller: Caller, spec: &JobSpec) -> Result<(), Refusal> {
     if caller.uid != 0 {
         return refused("only root grants addresses", api::jobs::ADDRESS_AS_ROOT);
     }
@@ -116,6 +136,11 @@ fn check(daemon: &Daemon, caller: Caller, spec: &JobSpec, ip: IpAddr) -> Result<
             "leave out -A, -R and --spread",
         );
     }
+    Ok(())
+}
+
+/// Refuses what this node can judge by itself.
+fn check_node(daemon: &Daemon, ip: IpAddr) -> Result<(), Refusal> {
     if !daemon.config.job_addresses.iter().any(|range| range.contains(&ip)) {
         let next = "choose one that is, or add it to `job_addresses` in /etc/migd/migd.toml and restart migd";
         return refused("it is in no range of the setting `job_addresses`", next);
@@ -137,15 +162,16 @@ fn has_only_local_servers(text: &str) -> bool {
     !are_local.is_empty() && !are_local.contains(&false)
 }
 
-/// Makes the closed namespace, and keeps it if no other node has the address.
-async fn claim(daemon: &Arc<Daemon>, pid: i32, ip: IpAddr) -> Result<Network, Refusal> {
+/// Makes the closed namespace, and keeps it if no other node has the address. `is_again`: the address is that of a service, whose
+/// lease has ended the copy on any silent node.
+async fn claim(daemon: &Arc<Daemon>, pid: i32, ip: IpAddr, is_again: bool) -> Result<Network, Refusal> {
     let _turn = Arc::clone(&daemon.claims().turn).lock_owned().await;
     judge(&daemon.config.name, is_on_node(ip).await, job_with(daemon, ip))?;
     let network = blocking(move || Network::furnish(pid, ip)).await?;
     let is_free = async {
         let (reports, silent) = ask_all(daemon, ip).await?;
         reports.into_iter().try_for_each(|(node, report)| judge(&node, report.is_there, report.job))?;
-        silent.first().map_or(Ok(()), |node| {
+        silent.first().filter(|_| !is_again).map_or(Ok(()), |node| {
             let next =
                 format!("try again when it is back; if it is gone for good, `mosctl cluster forget {node}`");
             Err(Refusal::Firm(format!("node {node} may have it, and does not answer"), next))

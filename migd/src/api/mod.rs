@@ -11,6 +11,7 @@ pub mod server;
 pub mod settings;
 mod shared_folders;
 pub mod signals;
+pub mod traffic;
 pub mod verbs;
 mod views;
 
@@ -22,4 +23,5 @@ pub struct Api {
     views: cluster_view::Views,
     /// The web page, if it is served.
     site: OnceLock<web::Site>,
+    traffic: traffic::Watchers,
 }

@@ -53,6 +53,14 @@ impl Backend for Page {
         }
     }
 
+    fn traffic(&self, uid: u32, of_cluster: bool) -> Later<'_, api::traffic::Traffic> {
+        Box::pin(super::traffic::flows(&self.0, caller(Some(uid)), of_cluster))
+    }
+
+    fn requests(&self) -> Later<'_, std::collections::BTreeMap<String, (u64, u64)>> {
+        Box::pin(crate::services::proxy::counts(&self.0))
+    }
+
     fn has_queue(&self) -> bool {
         self.0.queue.get().is_some_and(|gateway| gateway.is_used())
     }

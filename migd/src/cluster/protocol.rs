@@ -56,6 +56,8 @@ pub enum PeerMessage {
     },
     /// The answer to a question.
     Answer { id: u64, answer: Answer },
+    /// The addresses of routes that the sender has, and those that it has just given up.
+    Floating { held: Vec<IpAddr>, released: Vec<IpAddr> },
 }
 
 /// A question from one daemon to another.
@@ -104,6 +106,8 @@ pub enum Question {
     ClaimAddress(IpAddr),
     /// Tells the node that the sender has that address no more.
     ReleaseAddress(IpAddr),
+    /// Asks for the node's part of a lease.
+    Lease(queue::Claim),
 }
 
 /// What a node knows of an address.

@@ -64,8 +64,9 @@ fn runs_other_program(stream: &UnixStream) -> bool {
 /// Serves the connection to the home shepherd of a process.
 pub fn attach_home(daemon: &Arc<Daemon>, pid: i32, stream: UnixStream) {
     let is_outdated = runs_other_program(&stream);
+    let own_pid = stream.peer_cred().ok().and_then(|peer| peer.pid());
     let (orders, mut events) = shepherds::talk(stream);
-    let shepherd = HomeShepherd::new(orders, is_outdated);
+    let shepherd = HomeShepherd::new(orders, is_outdated, own_pid);
     {
         let mut state = daemon.lock();
         shepherd.instruct(&state, pid);

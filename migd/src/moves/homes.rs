@@ -20,11 +20,13 @@ pub type CheckpointOutcome = Result<CheckpointInfo, String>;
 pub struct HomeShepherd {
     orders: mpsc::Sender<HomeOrder>,
     is_outdated: bool,
+    /// Its PID, if the kernel has told it.
+    pub pid: Option<i32>,
 }
 
 impl HomeShepherd {
-    pub fn new(orders: mpsc::Sender<HomeOrder>, is_outdated: bool) -> HomeShepherd {
-        HomeShepherd { orders, is_outdated }
+    pub fn new(orders: mpsc::Sender<HomeOrder>, is_outdated: bool, pid: Option<i32>) -> HomeShepherd {
+        HomeShepherd { orders, is_outdated, pid }
     }
 
     /// Whether the shepherd has outlived an upgrade. It serves its guests and brings them home, but no new host speaks its version.

@@ -117,6 +117,10 @@ async fn prove(
             let (stream, gateway) = (acceptor.accept(stream).await?, daemon.queue.get().cloned());
             tokio::spawn(async move { gateway?.serve_peer(Box::new(stream)).await.ok() });
         }
+        PreambleKind::Traffic => {
+            peers::tune_for_queue(&stream)?;
+            tokio::spawn(crate::api::traffic::serve_peer(Arc::clone(daemon), acceptor.accept(stream).await?));
+        }
         PreambleKind::Session => host_shepherds::session_arrived(daemon, preamble.token, stream)?,
         PreambleKind::Adoption => daemon.lock().adoptions.connect(preamble.token, stream.into_std()?)?,
         PreambleKind::Withdrawn => _ = daemon.lock().guests.take_announced(&preamble.token),
@@ -163,6 +167,9 @@ async fn serve_peer(daemon: &Arc<Daemon>, stream: PeerStream) -> io::Result<()> 
                 let _ = daemon.membership.try_send(membership::Input::Packet { from: name.clone(), packet });
             }
             PeerMessage::Load(bytes) => load_gossip::hear(daemon, &name, &bytes),
+            PeerMessage::Floating { held, released } => {
+                crate::services::floating::hear(daemon, &name, held, released)
+            }
             PeerMessage::Ask { id, question } => {
                 let permit = Arc::clone(&questions).acquire_owned().await.map_err(io::Error::other)?;
                 let (daemon, answers, from) = (Arc::clone(daemon), answers.clone(), name.clone());

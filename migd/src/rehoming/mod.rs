@@ -23,7 +23,7 @@ pub mod arriving;
 pub mod caches;
 mod detached;
 mod migckpt;
-mod queued;
+pub mod queued;
 pub mod rescue;
 mod sending;
 
@@ -32,6 +32,7 @@ use crate::cluster::load_gossip;
 use crate::cluster::names::{self, Destination};
 use crate::jobs::lookup;
 use crate::node::users::Caller;
+use crate::services::floating;
 use crate::{Daemon, State};
 use api::jobs::NewHome;
 use api::{ApiError, Blocker, ErrorKind, NodeInfo, Response, error};
@@ -97,6 +98,10 @@ async fn give_all_away(daemon: Arc<Daemon>) -> (Vec<NewHome>, Vec<(String, Strin
     let (_turn, daemon) = (ONE_AT_A_TIME.lock().await, &daemon);
     load_gossip::refresh(daemon).await;
     let (mut moved, mut lost, mut refused) = (Vec::new(), Vec::new(), BTreeMap::new());
+    let kept = floating::await_release(daemon).await.into_iter();
+    lost.extend(
+        kept.map(|ip| (format!("the address {ip} of a route"), "no other node takes it".to_string())),
+    );
     // Users may start further jobs meanwhile.
     let mut tried = BTreeSet::new();
     while let Some((number, label)) =

@@ -18,6 +18,8 @@ const AT_ONCE: usize = 4;
 const MOST_NODES: usize = 4;
 /// How long the server may take to write down that runs have left or ended.
 const WRITTEN_WITHIN: Duration = Duration::from_secs(30);
+/// How long the copy of a service may wait for its turn to start elsewhere.
+const REPLACED_WITHIN: Duration = Duration::from_mins(2);
 const LOOK_EVERY: Duration = Duration::from_millis(20);
 
 /// Gives all jobs of this drained node's launcher other homes. Returns those that have got one, and the others with the reasons.
@@ -37,7 +39,7 @@ pub async fn evacuate(daemon: &Arc<Daemon>) -> (Vec<NewHome>, Vec<(String, Strin
         let fresh = listed.iter().filter(|run| !run.has_ended && tried.insert(run.serial));
         for run in fresh.take(AT_ONCE - under_way.len()) {
             let (daemon, runs, serial, job) = (Arc::clone(daemon), runs.clone(), run.serial, label(run));
-            under_way.spawn(async move { (serial, job, leave(&daemon, &runs, serial).await) });
+            under_way.spawn(async move { (serial, job, leave_or_replace(&daemon, &runs, serial).await) });
         }
         if let Some(done) = under_way.join_next().await {
             match done {
@@ -68,6 +70,31 @@ pub async fn evacuate(daemon: &Arc<Daemon>) -> (Vec<NewHome>, Vec<(String, Strin
         }
         tokio::time::sleep(LOOK_EVERY).await;
     }
+}
+
+/// Gives the copy of a service a home that suits it better, if it can move.
+pub async fn rebalance(daemon: &Arc<Daemon>, serial: u64) {
+    let Some(runs) = daemon.queue.get().map(|gateway| gateway.runs()) else { return };
+    match leave(daemon, &runs, serial).await {
+        Ok((home, freeze_ms)) => tracing::info!(home, freeze_ms, "the copy of a service has another home"),
+        Err(Failure::Tied(why) | Failure::Refused(why) | Failure::Unheard(why)) => {
+            tracing::info!(why, "the copy of a service has not got another home")
+        }
+    }
+}
+
+/// Like [`leave`]. The copy of a service that cannot move is ended, and starts elsewhere.
+async fn leave_or_replace(
+    daemon: &Arc<Daemon>,
+    runs: &Runs,
+    serial: u64,
+) -> Result<(String, Option<f64>), Failure> {
+    let outcome = leave(daemon, runs, serial).await;
+    if let Err(Failure::Tied(why) | Failure::Refused(why)) = &outcome {
+        tracing::info!(why, "a job of the queue cannot move");
+        let _ = tokio::time::timeout(REPLACED_WITHIN, runs.replace(serial)).await;
+    }
+    outcome
 }
 
 /// Returns the new home of a run, and for how long it has stood still.

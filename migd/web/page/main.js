@@ -5,6 +5,7 @@ import { drawActivity, drawFinished, drawTotals } from "./activity.js";
 import { drawCharts, remember, sample } from "./charts.js";
 import * as daemon from "./daemon.js";
 import { byId, element, hue, keyOf, list, setAttribute, setText, show } from "./elements.js";
+import { drawNetwork } from "./network.js";
 import { drawNodes } from "./nodes.js";
 import { drawProcesses } from "./processes.js";
 import { drawQueue } from "./queue.js";
@@ -85,6 +86,7 @@ const handlers = {
     sample(cluster);
   },
   queue: drawQueue,
+  network: drawNetwork,
   lost() {
     showLink("no connection", "bad");
     showNotices(["The daemon does not answer. The page shows what it heard last, and keeps trying."]);

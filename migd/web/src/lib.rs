@@ -3,7 +3,7 @@
 //! | path | answers |
 //! |---|---|
 //! | `GET /` | the page: the files of the folder `page`, which are compiled in as they are |
-//! | `GET /api/stream` | server-sent events: `hello`, `history`, and `cluster` and `queue` again and again |
+//! | `GET /api/stream` | server-sent events: `hello`, `history`, and `cluster`, `queue` and `network` again and again |
 //! | `POST /api/login`, `/api/logout` | a token for the code of a link; the end of that token |
 //! | `POST /api/request` | a request of the daemon's API, for the user of the token |
 //! | `POST /api/queue` | cancels, holds or releases a job of the batch queue, for that user |
@@ -16,6 +16,7 @@
 mod access;
 mod history;
 pub mod metrics;
+mod network;
 mod queue;
 mod routes;
 pub mod slots;
@@ -69,6 +70,14 @@ pub trait Backend: Send + Sync + 'static {
     /// there is none. The caller limits the time.
     fn ask_queue(&self, _user: Option<&User>, _request: queue_api::Request) -> QueueAnswer<'_> {
         Box::pin(async { Err("there is no queue".into()) })
+    }
+    /// The flows that this user may see: of the jobs of all homes, or of this one.
+    fn traffic(&self, _uid: u32, _of_cluster: bool) -> Later<'_, api::traffic::Traffic> {
+        Box::pin(async { Default::default() })
+    }
+    /// Each service with the requests that this node's proxy has taken for it, and with those that wait.
+    fn requests(&self) -> Later<'_, std::collections::BTreeMap<String, (u64, u64)>> {
+        Box::pin(async { Default::default() })
     }
 }
 

@@ -2,6 +2,8 @@
 
 use api::NodeInfo;
 use api::events::Event;
+use api::traffic::Traffic;
+use queue_api::services::{Listing, ServiceEntry};
 use queue_api::{NodeEntry, Overview};
 use std::collections::BTreeMap;
 use std::fmt::Write;
@@ -214,6 +216,63 @@ pub(crate) fn add_queue(text: &mut String, overview: Option<&Overview>) {
     };
     of_counted("queue_resources", "Counted resources that a node offers.", |(_, all)| all);
     of_counted("queue_resources_reserved", "Counted resources that are reserved.", |(reserved, _)| reserved);
+}
+
+/// Adds the cluster's services, the requests of this node's proxy, and the flows of this home's jobs.
+pub(crate) fn add_network(
+    text: &mut String,
+    listing: &Listing,
+    requests: &BTreeMap<String, (u64, u64)>,
+    traffic: &Traffic,
+) {
+    let mut of_services = |name, help, value: fn(&ServiceEntry) -> u32| {
+        family(
+            text,
+            name,
+            "gauge",
+            help,
+            listing.services.iter().map(|one| labelled("service", &one.name, value(one).into())),
+        );
+    };
+    of_services("service_copies_wanted", "Copies that a service is to have.", |one| one.wanted);
+    of_services("service_copies_healthy", "Copies that get requests.", ServiceEntry::healthy);
+    of_services("service_restarts", "Restarts of its present copies.", |one| {
+        one.copies.iter().map(|copy| copy.restarts).sum()
+    });
+    let of_requests = |value: fn(&(u64, u64)) -> u64| {
+        requests.iter().map(move |(name, counts)| labelled("service", name, value(counts) as f64))
+    };
+    let help = "Requests of HTTP, and other connections, that this node has taken.";
+    family(text, "route_requests_total", "counter", help, of_requests(|(all, _)| *all));
+    family(
+        text,
+        "route_requests_waiting",
+        "gauge",
+        "Those that wait for a copy with room.",
+        of_requests(|(_, waiting)| *waiting),
+    );
+    let mut sums = BTreeMap::<&str, [u64; 3]>::from([("tcp", [0; 3])]);
+    for flow in &traffic.flows {
+        let [count, sent, received] = sums.entry(&flow.protocol).or_default();
+        (*count, *sent, *received) =
+            (*count + 1, *sent + flow.sent_bytes_per_sec, *received + flow.received_bytes_per_sec);
+    }
+    for (at, (name, help)) in [
+        ("flows", "Connections of this home's jobs."),
+        ("flows_sent_bytes_per_second", "The rate at which they send."),
+        ("flows_received_bytes_per_second", "The rate at which they receive."),
+    ]
+    .into_iter()
+    .enumerate()
+    {
+        family(
+            text,
+            name,
+            "gauge",
+            help,
+            sums.iter().map(|(protocol, sum)| labelled("protocol", protocol, sum[at] as f64)),
+        );
+    }
 }
 
 #[cfg(test)]

@@ -3,7 +3,7 @@
 use crate::access::{Access, NoLogin};
 use crate::history::History;
 use crate::queue::{Change, Queue, Reader};
-use crate::{Backend, PATIENCE, metrics};
+use crate::{Backend, PATIENCE, metrics, network};
 use api::{ErrorKind, MAX_TEXT, Request};
 use axum::extract::{self, State};
 use axum::http::{HeaderMap, HeaderValue, StatusCode, header};
@@ -21,7 +21,7 @@ use std::time::Duration;
 
 const SCRIPT: &str = "text/javascript; charset=utf-8";
 /// The files of the page: path, type and content.
-const FILES: [(&str, &str, &str); 12] = [
+const FILES: [(&str, &str, &str); 13] = [
     ("/", "text/html; charset=utf-8", include_str!("../page/index.html")),
     ("/icon.svg", "image/svg+xml", include_str!("../page/icon.svg")),
     ("/style.css", "text/css; charset=utf-8", include_str!("../page/style.css")),
@@ -31,6 +31,7 @@ const FILES: [(&str, &str, &str); 12] = [
     ("/charts.js", SCRIPT, include_str!("../page/charts.js")),
     ("/daemon.js", SCRIPT, include_str!("../page/daemon.js")),
     ("/elements.js", SCRIPT, include_str!("../page/elements.js")),
+    ("/network.js", SCRIPT, include_str!("../page/network.js")),
     ("/nodes.js", SCRIPT, include_str!("../page/nodes.js")),
     ("/processes.js", SCRIPT, include_str!("../page/processes.js")),
     ("/queue.js", SCRIPT, include_str!("../page/queue.js")),
@@ -189,12 +190,25 @@ fn queue_views(site: Arc<Shared>, headers: HeaderMap) -> impl Stream<Item = Resu
     views.filter_map(std::future::ready)
 }
 
+/// The views of services and traffic, which come at their own pace too.
+fn network_views(site: Arc<Shared>, headers: HeaderMap) -> impl Stream<Item = Result<Event, axum::Error>> {
+    stream::unfold((site, headers, Duration::ZERO), async |(site, headers, pause)| {
+        tokio::time::sleep(pause).await;
+        let user = site.access.viewer(&headers).ok()?;
+        let view = network::view(&*site.backend, user.as_ref()).await;
+        Some((Event::default().event("network").json_data(view), (site, headers, network::PERIOD)))
+    })
+}
+
 async fn follow(State(site): Site, headers: HeaderMap) -> Result<Response, NoLogin> {
     let user = site.access.viewer(&headers)?;
     let hello = Event::default().event("hello").json_data(json!({ "user": user }));
     let history = Event::default().event("history");
     let history = history.json_data(&*site.history.lock());
-    let of_queue = queue_views(Arc::clone(&site), headers.clone());
+    let others = stream::select(
+        queue_views(Arc::clone(&site), headers.clone()),
+        network_views(Arc::clone(&site), headers.clone()),
+    );
     let views =
         stream::unfold((site, headers, None), async |(site, headers, pause): (_, _, Option<Duration>)| {
             if let Some(pause) = pause {
@@ -211,7 +225,7 @@ async fn follow(State(site): Site, headers: HeaderMap) -> Result<Response, NoLog
             };
             Some((Event::default().event("cluster").json_data(&*cluster), (site, headers, Some(pause))))
         });
-    Ok(Sse::new(stream::iter([hello, history]).chain(stream::select(views, of_queue))).into_response())
+    Ok(Sse::new(stream::iter([hello, history]).chain(stream::select(views, others))).into_response())
 }
 
 async fn scrape(State(site): Site, headers: HeaderMap) -> Response {
@@ -222,8 +236,16 @@ async fn scrape(State(site): Site, headers: HeaderMap) -> Response {
     }
     let kind = [(header::CONTENT_TYPE, "text/plain; version=0.0.4; charset=utf-8")];
     let mut text = metrics::text(&site.backend.figures());
-    if let Some(seen) = site.queue.look(&*site.backend, Reader::Metrics).await {
+    let backend = &*site.backend;
+    let (queue, listing, requests, traffic) = tokio::join!(
+        site.queue.look(backend, Reader::Metrics),
+        network::listing(backend, None),
+        backend.requests(),
+        backend.traffic(0, false)
+    );
+    if let Some(seen) = queue {
         metrics::add_queue(&mut text, seen.as_ref().ok().map(|view| &view.overview));
     }
+    metrics::add_network(&mut text, &listing.unwrap_or_default(), &requests, &traffic);
     (kind, text).into_response()
 }

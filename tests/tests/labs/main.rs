@@ -19,6 +19,7 @@ mod page;
 mod processes;
 mod queue;
 mod recovery;
+mod services;
 mod sockets;
 mod steps;
 mod tooling;

@@ -7,6 +7,7 @@
 mod browser;
 mod choices;
 mod large;
+mod network;
 mod queue;
 
 use browser::Browser;

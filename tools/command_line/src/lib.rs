@@ -10,6 +10,8 @@ pub mod moves;
 pub mod output;
 pub mod processes;
 pub mod progress;
+pub mod services;
 pub mod signal;
+pub mod traffic;
 
 pub use api::quantity;

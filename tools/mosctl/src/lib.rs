@@ -7,7 +7,10 @@ mod cluster;
 mod decisions;
 mod homes;
 mod jobs;
+mod routes;
+mod services;
 mod show;
+mod traffic;
 mod wait;
 
 use api::{ApiError, ErrorKind, NodeSwitch, Request, Response};
@@ -109,6 +112,20 @@ enum Verb {
         #[command(subcommand)]
         verb: checkpoints::Verb,
     },
+    /// Commands that are kept running
+    Service {
+        #[command(subcommand)]
+        verb: services::Verb,
+    },
+    /// Ports of all nodes that lead to services
+    Route {
+        #[command(subcommand)]
+        verb: routes::Verb,
+    },
+    /// The TCP connections of your jobs, wherever they run
+    Flows(traffic::Flows),
+    /// Write the packets of one of your jobs as a pcap file, until interrupted
+    Capture(traffic::Capture),
     /// What happens on this node, one JSON object a line, until interrupted
     Events {
         /// Begin with the events of this long
@@ -232,6 +249,13 @@ fn run(args: &Args) -> Result<(), ApiError> {
     }
     if let Verb::Checkpoints { verb } = &args.verb {
         return checkpoints::on_disk(verb, json);
+    }
+    match &args.verb {
+        Verb::Service { verb } => return services::run(verb, &args.common),
+        Verb::Route { verb } => return routes::run(verb, &args.common),
+        Verb::Flows(flows) => return flows.run(&args.common),
+        Verb::Capture(capture) => return capture.run(&args.common),
+        _ => {}
     }
     let mut client = args.common.socket.connect()?;
     if let Some(switch) = switch(&args.verb) {

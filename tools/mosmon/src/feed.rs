@@ -1,10 +1,12 @@
 //! The monitor's connections to the daemon, on threads of their own: a stream of snapshots that is resumed when it
-//! breaks, requests, one at a time, and views of the batch queue while that is shown.
+//! breaks, requests, one at a time, and views of the batch queue or the network while that is shown.
 
-use crate::queue;
+use crate::monitor::Pane;
+use crate::{network, queue};
 use api::cluster::Cluster;
 use api::{ApiError, Request, Response, Snapshot};
 use command_line::arguments::Socket;
+use command_line::output;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, SyncSender, TrySendError, channel, sync_channel};
@@ -28,6 +30,8 @@ pub enum News {
     Cluster(Box<Cluster>),
     /// A new view of the batch queue, or why there is none.
     Queue(Box<Result<queue::View, ApiError>>),
+    /// Services and traffic as text, or why there is none.
+    Network(String),
     /// The stream broke, and is being resumed.
     Lost(ApiError),
     /// The answer to a request, with the request in words.
@@ -41,7 +45,7 @@ pub struct Feed {
     pub news: Receiver<News>,
     requests: SyncSender<(Request, String)>,
     whole: Arc<AtomicBool>,
-    shows_queue: Sender<bool>,
+    pane: Sender<Pane>,
 }
 
 impl Feed {
@@ -53,14 +57,12 @@ impl Feed {
         std::thread::Builder::new()
             .name("requests".into())
             .spawn(move || send_requests(&own, &to_do, &answers))?;
-        let ((shows_queue, switched), own, views) = (channel(), socket.clone(), tell.clone());
-        std::thread::Builder::new()
-            .name("queue".into())
-            .spawn(move || watch_queue(&own, &views, &switched))?;
+        let ((pane, turned), own, views) = (channel(), socket.clone(), tell.clone());
+        std::thread::Builder::new().name("pane".into()).spawn(move || watch_pane(&own, &views, &turned))?;
         let whole = Arc::new(AtomicBool::new(whole));
         let (own, wanted) = (socket.clone(), Arc::clone(&whole));
         std::thread::Builder::new().name("watch".into()).spawn(move || watch(&own, &tell, &wanted))?;
-        Ok(Feed { news, requests, whole, shows_queue })
+        Ok(Feed { news, requests, whole, pane })
     }
 
     /// Asks for the jobs of all nodes from the next snapshot on, or for those of this one.
@@ -68,9 +70,9 @@ impl Feed {
         self.whole.store(whole, Ordering::Relaxed);
     }
 
-    /// Begins or ends the views of the batch queue.
-    pub fn follow_queue(&self, is_shown: bool) {
-        let _ = self.shows_queue.send(is_shown);
+    /// Asks for what this pane shows from now on.
+    pub fn follow(&self, pane: Pane) {
+        let _ = self.pane.send(pane);
     }
 
     /// Sends a request to the daemon; `false`: too many are waiting already.
@@ -88,18 +90,29 @@ fn send_requests(socket: &Socket, requests: &Receiver<(Request, String)>, answer
     }
 }
 
-fn watch_queue(socket: &Socket, tell: &SyncSender<News>, switched: &Receiver<bool>) {
-    while let Ok(mut is_shown) = switched.recv() {
-        let mut connection = None;
-        while switched.try_iter().last().unwrap_or(is_shown) {
-            let view = connection
-                .take()
-                .map_or_else(|| queue::connect(socket), Ok)
-                .and_then(|server| queue::View::ask(&server).inspect(|_| connection = Some(server)));
-            if tell.send(News::Queue(Box::new(view))).is_err() {
-                return;
+/// Asks again and again for what a pane needs beside the snapshots.
+fn watch_pane(socket: &Socket, tell: &SyncSender<News>, turned: &Receiver<Pane>) {
+    let (mut pane, mut connection) = (Pane::Processes, None);
+    loop {
+        let news = match turned.try_iter().last().inspect(|last| pane = *last).unwrap_or(pane) {
+            Pane::Reserved | Pane::Jobs => {
+                let server = connection.take().map_or_else(|| queue::connect(socket), Ok);
+                let view = server
+                    .and_then(|server| queue::View::ask(&server).inspect(|_| connection = Some(server)));
+                Some(News::Queue(Box::new(view)))
             }
-            is_shown = switched.recv_timeout(PERIOD).unwrap_or_else(|why| why == RecvTimeoutError::Timeout);
+            Pane::Network => Some(News::Network(
+                network::text(socket).unwrap_or_else(|error| output::clean(&error.to_string())),
+            )),
+            _ => None,
+        };
+        if news.is_some_and(|news| tell.send(news).is_err()) {
+            return;
+        }
+        match turned.recv_timeout(PERIOD) {
+            Ok(new) => (pane, connection) = (new, None),
+            Err(RecvTimeoutError::Timeout) => {}
+            Err(RecvTimeoutError::Disconnected) => return,
         }
     }
 }

@@ -1,25 +1,28 @@
 //! `mosmon`: watches the cluster.
 //!
 //! [`monitor`] holds what is shown, and handles keys, without a terminal or a daemon. [`view`] draws it. [`feed`] talks
-//! to the daemon, and [`queue`] to the batch queue. [`screen`] owns the terminal, and [`signals`] handles the signals that end the program.
+//! to the daemon, [`queue`] to the batch queue, and [`network`] asks for services and traffic.
+//! [`screen`] owns the terminal, and [`signals`] handles the signals that end the program.
 
 #![forbid(unsafe_code)]
 
 use api::{ApiError, NodeInfo, Request, Response, Snapshot};
 use clap::Parser;
 use command_line::{arguments, cluster, moves, output, processes, quantity};
+use monitor::Pane;
 use std::process::ExitCode;
 
 mod feed;
 mod measures;
 mod monitor;
+mod network;
 mod order;
 mod queue;
 mod screen;
 mod signals;
 mod view;
 
-/// Watch the cluster: nodes, processes, migrations, the batch queue
+/// Watch the cluster: nodes, processes, migrations, the batch queue, services and traffic
 #[derive(Debug, Parser)]
 #[command(name = "mosmon", version)]
 pub struct Args {
@@ -32,6 +35,9 @@ pub struct Args {
     /// The batch queue: what is reserved on each node, and the first jobs (the key `b`)
     #[arg(short = 'b', long)]
     queue: bool,
+    /// Services, routes, and the busiest connections (the key `n`)
+    #[arg(short = 'n', long, conflicts_with = "queue")]
+    network: bool,
     #[command(flatten)]
     common: arguments::Common,
 }
@@ -43,12 +49,25 @@ pub fn main() -> ExitCode {
     let result = if args.once || args.common.json {
         once(&args)
     } else {
-        screen::run(&args.common.socket, args.cluster, args.queue)
+        let pane = if args.queue {
+            Pane::Jobs
+        } else if args.network {
+            Pane::Network
+        } else {
+            Pane::Processes
+        };
+        screen::run(&args.common.socket, args.cluster, pane)
     };
     output::end("mosmon", result)
 }
 
 fn once(args: &Args) -> Result<(), ApiError> {
+    if args.network {
+        return match args.common.json {
+            true => network::json(&args.common.socket).map(|found| output::json(&found)),
+            false => network::text(&args.common.socket).map(|text| output::raw(&text)),
+        };
+    }
     if args.queue {
         let view = queue::View::ask(&queue::connect(&args.common.socket)?)?;
         if args.common.json {

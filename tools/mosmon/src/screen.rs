@@ -2,7 +2,7 @@
 //! panics. While the monitor is stopped, the shell has it.
 
 use super::feed::{Feed, News};
-use super::monitor::{Effect, Monitor};
+use super::monitor::{Effect, Monitor, Pane};
 use super::{signals, view};
 use api::{ApiError, ErrorKind, Request, Response};
 use command_line::arguments::Socket;
@@ -28,9 +28,8 @@ fn broken(error: io::Error) -> ApiError {
     output::error(ErrorKind::Failed, "the terminal failed", &error.to_string(), next)
 }
 
-/// Runs the monitor until `q` or a signal. `whole`: it begins with the jobs of all nodes. `queue`: it begins with the
-/// batch queue.
-pub fn run(socket: &Socket, whole: bool, queue: bool) -> Result<(), ApiError> {
+/// Runs the monitor until `q` or a signal. `whole`: it begins with the jobs of all nodes. It begins with `pane`.
+pub fn run(socket: &Socket, whole: bool, pane: Pane) -> Result<(), ApiError> {
     if !io::stdout().is_terminal() || !io::stdin().is_terminal() {
         let why = "standard input or output is not a terminal";
         return Err(output::error(ErrorKind::Failed, "nothing can be drawn", why, "use `mosmon --once`"));
@@ -46,8 +45,8 @@ pub fn run(socket: &Socket, whole: bool, queue: bool) -> Result<(), ApiError> {
     let mut terminal = ratatui::try_init().map_err(broken)?;
     let mut monitor = Monitor::new(snapshot);
     monitor.whole = whole;
-    monitor.show_queue(queue);
-    feed.follow_queue(queue);
+    monitor.turn_to(pane);
+    feed.follow(pane);
     let result = show(&mut terminal, monitor, &feed, &signals);
     // `ratatui::restore` would panic if standard error has gone with the terminal.
     let _ = ratatui::try_restore();
@@ -103,7 +102,7 @@ fn show(
                 Effect::Quit => return Ok(None),
                 Effect::Suspend => suspend(terminal)?,
                 Effect::Scope(whole) => feed.widen(whole),
-                Effect::Queue(is_shown) => feed.follow_queue(is_shown),
+                Effect::Turn(pane) => feed.follow(pane),
                 Effect::Ask(request, doing) => {
                     monitor.message = format!("{doing} …");
                     if !feed.ask(request, doing) {
@@ -118,6 +117,7 @@ fn show(
                 News::Snapshot(snapshot) => monitor.heard(*snapshot),
                 News::Cluster(cluster) => monitor.heard_of_all(*cluster),
                 News::Queue(view) => monitor.queue = Some(*view),
+                News::Network(text) => monitor.network = text,
                 News::Lost(error) => monitor.lost = Some(error.why),
                 News::Answer(doing, answer) => monitor.answered(&doing, *answer),
             }

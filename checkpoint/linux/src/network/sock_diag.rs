@@ -19,6 +19,8 @@ const DUMP: u16 = 0x301;
 const ACKNOWLEDGE: u16 = 0x5;
 /// `INET_DIAG_NOCOOKIE`.
 const ANY_COOKIE: [u8; 8] = [0xff; 8];
+/// `INET_DIAG_INFO`: `struct tcp_info`.
+const INFO: u16 = 2;
 /// Size of the buffer for answers, bytes.
 const ROOM: usize = 1 << 16;
 /// Largest number of sockets that are looked at.
@@ -71,6 +73,8 @@ pub struct InetSocket {
     pub shutdown: u8,
     /// Whether the socket has a key for MD5 signatures.
     pub signed: bool,
+    /// Whether a socket of IPv6 without a peer takes nothing of IPv4.
+    pub is_v6_only: bool,
     /// `struct inet_diag_sockid`, which identifies the socket for the kernel.
     pub id: [u8; 48],
 }
@@ -84,6 +88,11 @@ impl InetSocket {
     /// Remote address, in the same form.
     pub fn remote(&self) -> SocketAddr {
         address(self.family, self.remote)
+    }
+
+    /// A number that no other socket of its network namespace has had.
+    pub fn cookie(&self) -> u64 {
+        u64::from_ne_bytes(*self.id.last_chunk().expect("the id has 48 bytes"))
     }
 }
 
@@ -104,6 +113,19 @@ pub struct Counts {
     pub received: u64,
 }
 
+/// The figures of a TCP connection since its beginning, as ss(8) shows them.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct Figures {
+    /// `tcpi_bytes_sent`, which counts a retransmission again.
+    pub sent: u64,
+    /// `tcpi_bytes_received`.
+    pub received: u64,
+    /// The smoothed round trip, µs.
+    pub rtt_us: u32,
+    /// The segments that were sent again.
+    pub retransmits: u32,
+}
+
 /// Finds single sockets of the network namespace in which it was made. One thread may use it at a time.
 pub struct Finder(OwnedFd);
 
@@ -114,8 +136,6 @@ impl Finder {
 
     /// The TCP socket with these addresses, or else a listener at the first.
     pub fn tcp(&self, local: SocketAddr, remote: SocketAddr) -> Option<(InetSocket, Counts)> {
-        /// `INET_DIAG_INFO`: `struct tcp_info`.
-        const INFO: u16 = 2;
         let request = of_one(libc::IPPROTO_TCP, 1 << (INFO - 1), local, remote);
         self.find(&request, |payload| {
             let (_, info) = attributes(payload.get(72..)?).into_iter().find(|(kind, _)| *kind == INFO)?;
@@ -298,12 +318,32 @@ pub fn tcp_sockets(states: u32) -> Result<Vec<InetSocket>, Errno> {
     Ok([four?, six?].concat())
 }
 
-fn in_states(family: u8, protocol: u8, states: u32) -> Result<Vec<InetSocket>, Errno> {
-    let mut request = vec![family, protocol, 0, 0];
-    request.extend_from_slice(&states.to_ne_bytes());
-    request.extend_from_slice(&[0; 48]);
+/// Like [`tcp_sockets`], with their figures. A socket in `TIME_WAIT` or `SYN_RECV` has none, and is left out.
+pub fn tcp_figures(states: u32) -> Result<Vec<(InetSocket, Figures)>, Errno> {
     let mut out = Vec::new();
-    dump(&request, |payload| out.extend(inet_socket(payload)))?;
+    for family in [libc::AF_INET, libc::AF_INET6] {
+        let request = of_all(family as u8, libc::IPPROTO_TCP as u8, 1 << (INFO - 1), states);
+        dump(&request, |payload| out.extend(inet_socket(payload).zip(figures(payload))))?;
+    }
+    Ok(out)
+}
+
+/// Reads `struct tcp_info` (include/uapi/linux/tcp.h) in the attributes of a socket.
+fn figures(payload: &[u8]) -> Option<Figures> {
+    let (_, info) = attributes(payload.get(72..)?).into_iter().find(|(kind, _)| *kind == INFO)?;
+    let count = |at: usize| Some(u64::from_ne_bytes(*info.get(at..)?.first_chunk()?));
+    let received = count(super::socket::RECEIVED_AT)?;
+    Some(Figures { sent: count(200)?, received, rtt_us: word(info, 68)?, retransmits: word(info, 100)? })
+}
+
+/// `struct inet_diag_req_v2` for all sockets in these states.
+fn of_all(family: u8, protocol: u8, extensions: u8, states: u32) -> Vec<u8> {
+    [&[family, protocol, extensions, 0][..], &states.to_ne_bytes(), &[0; 48]].concat()
+}
+
+fn in_states(family: u8, protocol: u8, states: u32) -> Result<Vec<InetSocket>, Errno> {
+    let mut out = Vec::new();
+    dump(&of_all(family, protocol, 0, states), |payload| out.extend(inet_socket(payload)))?;
     Ok(out)
 }
 
@@ -323,7 +363,7 @@ pub fn destroy_tcp(socket: &InetSocket) -> Result<(), Errno> {
     }
 }
 
-/// Parses a `struct inet_diag_msg`, and the attributes `INET_DIAG_SHUTDOWN` and `INET_DIAG_MD5SIG`.
+/// Parses a `struct inet_diag_msg`, and the attributes `INET_DIAG_SHUTDOWN`, `_SKV6ONLY` and `_MD5SIG`.
 fn inet_socket(payload: &[u8]) -> Option<InetSocket> {
     let port = |at: usize| Some(u16::from_be_bytes(payload.get(at..at + 2)?.try_into().ok()?));
     let address = |at: usize| <[u8; 16]>::try_from(payload.get(at..at + 16)?).ok();
@@ -339,6 +379,7 @@ fn inet_socket(payload: &[u8]) -> Option<InetSocket> {
         ino: word(payload, 68)?,
         shutdown: shutdown.unwrap_or(0),
         signed: extra.iter().any(|(kind, value)| *kind == 18 && !value.is_empty()),
+        is_v6_only: extra.contains(&(11, &[1])),
         id: payload.get(4..52)?.try_into().ok()?,
     })
 }
@@ -358,7 +399,7 @@ mod tests {
     proptest! {
         #[test]
         fn never_panics(bytes in proptest::collection::vec(any::<u8>(), 0..200)) {
-            let _ = (message_of(&bytes), attributes(&bytes), unix_socket(&bytes), inet_socket(&bytes));
+            let _ = (message_of(&bytes), attributes(&bytes), unix_socket(&bytes), inet_socket(&bytes), figures(&bytes));
         }
     }
 

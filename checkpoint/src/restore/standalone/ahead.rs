@@ -49,7 +49,7 @@ pub fn rebuild<R: Read>(
     }
     images.iter().try_for_each(crate::restore::check::check_image)?;
     tasks.fit(images)?;
-    let how = Standalone { no_input: true, ..Standalone::default() };
+    let how = Standalone { no_input: true, own_groups: true, ..Standalone::default() };
     let restored = super::rebuild_in(images, stream, (how, None), Some((tasks, prefills)), renumbered)?;
     cpu_usage::go_on(restored.tracees.iter().zip(&*images));
     Ok(restored)

@@ -10,15 +10,15 @@ use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::path::Path;
 
 /// Changes the images where they name CPUs or control groups that are not theirs any more.
-pub(super) fn fit(images: &mut [ProcessImage]) {
+pub(super) fn fit(images: &mut [ProcessImage], own_groups: bool) {
     if let Ok(given) = linux::sched::affinity(0) {
         let threads = images.iter_mut().flat_map(|image| &mut image.threads);
         fit_cpus(threads.map(|thread| &mut thread.affinity).collect(), &given);
     }
     let ours = std::fs::read("/proc/self/cgroup").unwrap_or_default();
     for image in images.iter_mut().filter(|image| image.traits.cgroups != ours) {
-        fit_control_files(image, &ours);
-        keep_limits(image, &ours);
+        fit_control_files(image, &ours, own_groups);
+        if own_groups { image.traits.cgroups.clone_from(&ours) } else { keep_limits(image, &ours) }
     }
 }
 
@@ -78,12 +78,12 @@ fn fit_cpus(masks: Vec<&mut Vec<u8>>, given_mask: &[u8]) {
 
 /// Runtimes keep the file with the limit of their control group open. A process that cannot return to its group gets
 /// the file of that name from its new group or the nearest one above, and an empty one if no limit of the kind exists.
-fn fit_control_files(image: &mut ProcessImage, ours: &[u8]) {
+fn fit_control_files(image: &mut ProcessImage, ours: &[u8], own_groups: bool) {
     let mounts = std::fs::read("/proc/self/mountinfo").unwrap_or_default();
     for line in image.traits.cgroups.split(|&byte| byte == b'\n') {
         let now = ours.split(|&byte| byte == b'\n').find(|now| controllers(now) == controllers(line));
         let Some(old) = group(line, &mounts) else { continue };
-        if now == Some(line) || access(&old.join("cgroup.procs"), AccessFlags::W_OK).is_ok() {
+        if now == Some(line) || !own_groups && access(&old.join("cgroup.procs"), AccessFlags::W_OK).is_ok() {
             continue;
         }
         let new = now.and_then(|now| group(now, &mounts)).unwrap_or_default();

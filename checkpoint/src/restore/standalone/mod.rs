@@ -65,6 +65,8 @@ pub struct Standalone {
     pub again: bool,
     /// The processes are ended before they run.
     pub is_trial: bool,
+    /// The processes stay in this program's control groups. Their old ones may be another job's by now.
+    pub own_groups: bool,
     /// The root is there already, as an empty task with these clocks. Only so can it be PID 1.
     pub empty_root: Option<Clocks>,
 }
@@ -109,7 +111,7 @@ fn rebuild_in<R: Read>(
     there.extend(how.empty_root.and(images.first()).map(|root| root.pid));
     check_family(images, &there)?;
     crate::image::streams::Streams::of_table(&images[0].files).name_in(images);
-    allocation::fit(images);
+    allocation::fit(images, how.own_groups);
     let changes = Changes::find(images, how, copies)?;
     changes.follow_ends(images);
     linux::rlimit::raise_files();

@@ -67,7 +67,7 @@ pub fn address_in(alias: &str) -> Option<IpAddr> {
 }
 
 /// The node's device on the network of an address, and its own address there.
-fn local_network(node: &Rtnetlink, ip: IpAddr) -> Result<(u32, IpNet)> {
+pub fn local_network(node: &Rtnetlink, ip: IpAddr) -> Result<(u32, IpNet)> {
     let mut all = node.addresses().during("listing the node's addresses")?;
     all.retain(|(_, own)| own.contains(&ip));
     let refused = |why: String| Err(AddressError::Refused(why));

@@ -303,7 +303,8 @@ impl Announcer {
         linux::threads::spawn("announcer", repeat).map(drop)
     }
 
-    fn send(&self) -> io::Result<()> {
+    /// Announces the address once.
+    pub fn send(&self) -> io::Result<()> {
         send(&self.socket, self.device, &self.frame, &self.frame)
     }
 

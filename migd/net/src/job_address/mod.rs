@@ -12,13 +12,15 @@
 //! | `repair` | reads and rebuilds one connection |
 //! | `backlog` | does so for those that wait to be accepted |
 //! | `segments` | talks to the kernel as a peer |
+//! | `floating` | the simpler address of a route, which a node itself has |
 
 mod arrival;
 mod backlog;
 mod departure;
 mod devices;
+mod floating;
 mod frames;
-mod gate;
+pub(crate) mod gate;
 mod network;
 mod repair;
 mod segments;
@@ -26,6 +28,7 @@ mod segments;
 pub use arrival::Arrival;
 pub use departure::Departure;
 pub use devices::addresses_on_node;
+pub use floating::Floating;
 pub use network::Network;
 
 use std::io;

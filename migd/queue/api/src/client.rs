@@ -101,6 +101,14 @@ impl Client {
         Ok(all)
     }
 
+    /// The services and their routes.
+    pub fn services(&mut self) -> Result<crate::services::Listing, ApiError> {
+        match self.call(&Request::Services)? {
+            Response::Services(listing) => Ok(listing),
+            _ => Err(lost(&io::Error::other("its answer is of another kind"))),
+        }
+    }
+
     /// Waits for the end of tasks, through restarts of the daemons. See [`Response::Ended`].
     pub fn wait(&mut self, target: &Target) -> Result<Entry, ApiError> {
         loop {

@@ -14,6 +14,7 @@ pub mod journal;
 mod listing;
 pub mod pattern;
 mod request;
+pub mod services;
 pub mod step;
 mod text;
 pub mod variables;

@@ -74,6 +74,10 @@ pub enum Request {
     Usage(u64, u64),
     /// Answered with [`Response::Overview`].
     Overview,
+    /// Answered with [`Response::Services`].
+    Services,
+    /// Answered with [`Response::Done`] when the change is on disk.
+    Serve(Box<crate::services::Wish>),
 }
 
 /// What the owner of a job, or root, can do with it.
@@ -169,4 +173,6 @@ pub enum Response {
     Usage(Vec<Sum>),
     /// See [`Request::Overview`].
     Overview(Overview),
+    /// See [`Request::Services`].
+    Services(crate::services::Listing),
 }

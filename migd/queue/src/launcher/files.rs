@@ -176,7 +176,7 @@ impl Images {
 
     /// Starts the process that restores a task, and has its exit status.
     pub fn restore(&self, number: u64, owner: &Owner, group: &Group) -> io::Result<Child> {
-        self.migckpt(number, owner, Some(group), &["restore", "--own-pids-if-taken", "image"])
+        self.migckpt(number, owner, Some(group), &["restore", "--own-pids-if-taken", "--own-groups", "image"])
     }
 
     /// Why a task has not gone on from its image, if it has not.

@@ -16,7 +16,7 @@ const PERIOD_US: u64 = 100_000;
 /// How far the brake is above the reservation, bytes: more than a process can touch between two looks.
 const BRAKE_ABOVE: u64 = 1 << 30;
 
-/// The CPUs and the bytes of a group. `None`: it has no limits, as a process that moves must not.
+/// The CPUs and the bytes of a group; 0 CPUs are no limit. `None`: it has no limits, as a process that moves must not.
 pub type Limits = Option<(u32, u64)>;
 
 /// Makes groups, and keeps those of short runs for the next ones: making one takes longer than such a run.
@@ -83,12 +83,12 @@ fn set(folder: &Path, name: &str, value: &str) {
     }
 }
 
-/// Makes a control group whose processes get the time of so many CPUs, and the group above it.
+/// Makes a control group whose processes get the time of so many CPUs, and the group above it. 0 CPUs are no limit.
 pub fn make_cpu_group(folder: &Path, cpus: u32) -> io::Result<()> {
     folder.parent().map_or(Ok(()), make_top)?;
     fs::create_dir_all(folder)?;
     let quota = (u64::from(cpus) * PERIOD_US).to_string();
-    ["cpu.cfs_quota_us", "cpu.max"].iter().for_each(|name| set(folder, name, &quota));
+    ["cpu.cfs_quota_us", "cpu.max"].iter().filter(|_| cpus > 0).for_each(|name| set(folder, name, &quota));
     Ok(())
 }
 
@@ -162,8 +162,8 @@ impl Group {
         let figures =
             limits.map(|(cpus, bytes)| (u64::from(cpus) * PERIOD_US, bytes.saturating_add(BRAKE_ABOVE)));
         let texts = |none: &str| {
-            figures
-                .map_or((none.into(), none.into()), |(quota, brake)| (quota.to_string(), brake.to_string()))
+            let text = |figure: u64| if figure == 0 { none.into() } else { figure.to_string() };
+            figures.map_or((text(0), text(0)), |(quota, brake)| (text(quota), text(brake)))
         };
         for ((quota, brake), names) in [
             (texts("-1"), ["cpu.cfs_quota_us", "memory.limit_in_bytes"]),

@@ -1,6 +1,7 @@
 //! A launcher's part when runs get other homes (docs/internals/homes.md). The daemons hand the processes over. The old launcher holds
 //! the run meanwhile, and the new one is the parent of the `migckpt` that takes it.
 
+use super::copy::Copy;
 use super::files::Scratch;
 use super::place::Place;
 use super::run::Run;
@@ -98,6 +99,7 @@ impl Launcher {
         self: Rc<Self>,
         part: Part,
         work: Rc<Work>,
+        copy: Option<Rc<Copy>>,
         mut messages: UnboundedReceiver<Message>,
     ) -> End {
         let never_ran = End { cause: Cause::Unfit, ..End::default() };
@@ -109,9 +111,13 @@ impl Launcher {
         // A run removes its scratch in the end, so it must be this node's own.
         let run = match scratch.paths().iter().find(|path| path.symlink_metadata().is_ok()) {
             Some(path) => Err(format!("it has a {} already", path.display())),
-            None => {
-                Run::new(Rc::clone(&self), part.clone(), work, scratch).map_err(|error| error.to_string())
+            None if let Some(copy) = &copy
+                && let Err(why) = copy.await_lease().await =>
+            {
+                Err(why)
             }
+            None => Run::new(Rc::clone(&self), part.clone(), work, scratch, copy)
+                .map_err(|error| error.to_string()),
         };
         let told = link::write(&mut daemon, &run.as_ref().map(drop)).await;
         let (Ok(mut run), Ok(())) = (run, told) else { return never_ran };
@@ -127,6 +133,9 @@ impl Launcher {
         self.runs.borrow_mut().entry(part.serial).and_modify(|slot| {
             (slot.held, slot.begun) = (Held { is_moving: false, ..slot.held.clone() }, begun);
         });
+        if let (Some(copy), Ok(pid)) = (&run.copy, run.whole_tree()) {
+            copy.arrive(pid);
+        }
         self.report(part.serial, link::RunReport::Arrived);
         run.follow(messages).await
     }
@@ -150,6 +159,9 @@ impl Run {
         let departure = async {
             let (node, serial) = home?;
             let pid = self.whole_tree()?;
+            if let Some(copy) = &self.copy {
+                copy.prepare_move().await;
+            }
             if self.is_away() {
                 self.move_to(self.launcher.node.clone()).await?;
             }
@@ -176,10 +188,11 @@ impl Run {
                 sleep(ASK_EVERY).await;
             }
         };
+        let stays = !is_told
+            || tokio::select! { stays = link::read(&mut daemon) => stays.unwrap_or(false), () = must_pause => false };
+        self.copy.iter().for_each(|copy| copy.end_move(stays));
         // Without the daemon's word, only the new launcher can tell.
-        if is_told
-            && !tokio::select! { stays = link::read(&mut daemon) => stays.unwrap_or(false), () = must_pause => false }
-        {
+        if !stays {
             return;
         }
         next.into_iter().for_each(|next| self.report(link::RunReport::Stayed(next)));

@@ -8,11 +8,15 @@
 //! | `run`, `steps` | one run, and the ranks that are started within it |
 //! | `program`, `place` | the start of a run's first process, and what it shares with those ranks |
 //! | `homes` | runs that leave for another home, or come from one |
+//! | `copy`, `health`, `checkpoints` | a run that is the copy of a service: its lease, its checks, and its checkpoints |
 //! | `notice` | what a job is told of its end |
 //! | `spawn`, `group`, `tree`, `files` | their processes, control groups and files |
 
+mod checkpoints;
+mod copy;
 mod files;
 mod group;
+mod health;
 mod homes;
 mod notice;
 mod place;
@@ -32,9 +36,11 @@ use crate::link::{
     self, Caller, Cause, End, Followed, FromDaemon, Held, Order, Owner, Part, Pulse, Report, RunOrder,
     RunReport,
 };
-use crate::link::{Arrival, CpuQuota, Serial, ToDaemon, Work};
+use crate::link::{Arrival, CpuQuota, Duty, Serial, ToDaemon, Work};
+use copy::{Copy, Leases};
 use files::Images;
 use group::Groups;
+use queue_api::services::ProxyState;
 use queue_api::step::{FromRanks, Step};
 use run::Run;
 use std::cell::{Cell, RefCell};
@@ -85,6 +91,8 @@ enum Message {
     /// See [`Caller::Leave`].
     Leave(Vec<String>, UnixStream),
     Arrive(Arrival, UnixStream),
+    /// See [`Caller::Replace`].
+    Replace(UnixStream),
 }
 
 /// A run, until the server has its end on disk.
@@ -92,6 +100,7 @@ struct Slot {
     held: Held,
     begun: Instant,
     used_bytes: u64,
+    place: std::rc::Weak<place::Place>,
     messages: mpsc::UnboundedSender<Message>,
 }
 
@@ -117,6 +126,9 @@ struct Launcher {
     patience: Duration,
     assured: Cell<Instant>,
     accounts: RefCell<HashMap<(u32, String), Instant>>,
+    leases: Leases,
+    /// What the daemon has told of its proxy.
+    proxy: RefCell<ProxyState>,
 }
 
 /// Runs a launcher.
@@ -144,6 +156,8 @@ pub fn main(arguments: Arguments) -> anyhow::Result<()> {
             patience: Duration::from_millis(arguments.node_timeout_ms / 2),
             assured: Cell::new(Instant::now()),
             accounts: RefCell::default(),
+            leases: Leases::default(),
+            proxy: RefCell::default(),
         });
         let _ = std::fs::remove_file(&arguments.socket);
         let listener = UnixListener::bind(&arguments.socket)?;
@@ -165,10 +179,12 @@ impl Launcher {
                     Caller::Daemon => launcher.serve_daemon(stream).await,
                     Caller::Server { epoch } => launcher.serve_server(epoch, stream).await,
                     Caller::Step(owner) => launcher.serve_step(&owner, stream).await,
+                    Caller::Processes => link::write(&mut stream, &launcher.processes()).await,
                     Caller::List(pulse) => launcher.list_runs(*pulse, stream).await,
                     Caller::Leave(serial, refusers) => {
                         launcher.pass_on(serial, Message::Leave(refusers, stream)).await
                     }
+                    Caller::Replace(serial) => launcher.pass_on(serial, Message::Replace(stream)).await,
                     Caller::Arrive(arrival) => {
                         launcher.pass_on(arrival.serial, Message::Arrive(arrival, stream)).await
                     }
@@ -199,6 +215,11 @@ impl Launcher {
         self.is_outdated.set(self.daemon.replace(Some(daemon)).is_some());
         let ended = link::exchange(stream, outgoing, |message| match message {
             FromDaemon::Pulse(pulse) => self.take_pulse(pulse),
+            FromDaemon::Leased(number, is_granted) => self.leases.answer(number, is_granted),
+            FromDaemon::Proxy(state) => {
+                self.proxy.replace(state.clone());
+                self.send(Report::Proxy(state));
+            }
             FromDaemon::Moved(pid, outcome) => {
                 drop(self.moves.borrow_mut().remove(&pid).map(|waiter| waiter.send(outcome)))
             }
@@ -243,23 +264,38 @@ impl Launcher {
         let held =
             |slot: &Slot| Held { ran_ms: slot.begun.elapsed().as_millis() as u64, ..slot.held.clone() };
         self.send(Report::Hello(offer, self.runs.borrow().values().map(held).collect()));
-        let mut work = None;
+        self.send(Report::Proxy(self.proxy.borrow().clone()));
+        let (mut work, mut duty) = (None, None);
         link::exchange(stream, outgoing, |order| {
             if is_current.strong_count() > 0 {
-                self.obey(order, &mut work);
+                self.obey(order, &mut work, &mut duty);
             }
         })
         .await
     }
 
-    /// `work`: that of the starts on this link.
-    fn obey(self: &Rc<Self>, order: Order, work: &mut Option<Rc<Work>>) {
+    /// `work`: that of the starts on this link. `duty`: that of the next one.
+    fn obey(self: &Rc<Self>, order: Order, work: &mut Option<Rc<Work>>, duty: &mut Option<Box<Duty>>) {
         match order {
             Order::Work(new) => *work = Some(Rc::from(new)),
-            Order::Start(part) => work.iter().for_each(|work| self.start((*part).clone(), Rc::clone(work))),
+            Order::Duty(new) => *duty = Some(new),
+            Order::Table(table) => drop(self.tell_daemon(ToDaemon::Table(table))),
+            Order::Start(part) => work.iter().for_each(|work| match duty.take() {
+                Some(duty) => {
+                    let (inbox, copy) = (self.add_slot(&part, false), Copy::new(self, &part, *duty));
+                    let run = Rc::clone(&copy).start((*part).clone(), Rc::clone(work), inbox);
+                    self.await_end(part.serial, copy.attend(run));
+                }
+                None => self.start((*part).clone(), Rc::clone(work)),
+            }),
             Order::Expect(part) => work.iter().for_each(|work| {
-                let inbox = self.add_slot(&part, true);
-                self.await_end(part.serial, Rc::clone(self).expect((*part).clone(), Rc::clone(work), inbox));
+                let (inbox, copy) =
+                    (self.add_slot(&part, true), duty.take().map(|duty| Copy::new(self, &part, *duty)));
+                let run = Rc::clone(self).expect((*part).clone(), Rc::clone(work), copy.clone(), inbox);
+                match copy {
+                    Some(copy) => self.await_end(part.serial, copy.attend(run)),
+                    None => self.await_end(part.serial, run),
+                }
             }),
             Order::Echo => self.echoed.notify_waiters(),
             Order::Run(serial, order) => {
@@ -274,10 +310,7 @@ impl Launcher {
             Order::Discard(number) => self.images.remove(number),
             Order::Reserved(cpus, bytes) => {
                 self.assured.set(Instant::now());
-                self.daemon
-                    .borrow()
-                    .iter()
-                    .for_each(|daemon| drop(daemon.send(ToDaemon::Reserved(cpus, bytes))));
+                self.tell_daemon(ToDaemon::Reserved(cpus, bytes));
             }
         }
     }
@@ -286,9 +319,10 @@ impl Launcher {
     fn add_slot(&self, part: &Part, is_moving: bool) -> mpsc::UnboundedReceiver<Message> {
         let (messages, inbox) = mpsc::unbounded_channel();
         let held = Held { part: part.clone(), ran_ms: 0, is_moving, end: None };
-        self.runs
-            .borrow_mut()
-            .insert(part.serial, Slot { held, begun: Instant::now(), used_bytes: 0, messages });
+        self.runs.borrow_mut().insert(
+            part.serial,
+            Slot { held, begun: Instant::now(), used_bytes: 0, place: Default::default(), messages },
+        );
         self.started.notify_waiters();
         inbox
     }
@@ -369,6 +403,22 @@ impl Launcher {
         self.runs.borrow_mut().entry(serial).and_modify(|slot| slot.used_bytes = bytes);
     }
 
+    /// The processes of all runs.
+    fn processes(&self) -> Vec<link::Processes> {
+        let of_slot = |slot: &Slot| {
+            let (place, placement) = (slot.place.upgrade()?, &slot.held.part.placement);
+            let names = [place.work.spec.name.clone(), placement.task.to_string()];
+            let node = placement.shares[slot.held.part.share].node.clone();
+            Some(link::Processes { names, uid: placement.user.0, node, pids: place.group.members() })
+        };
+        self.runs.borrow().values().filter_map(of_slot).collect()
+    }
+
+    /// The place of a run, once it has one.
+    fn place_of(&self, serial: Serial) -> Option<Rc<place::Place>> {
+        self.runs.borrow().get(&serial)?.place.upgrade()
+    }
+
     fn has_gpus(&self) -> bool {
         self.pulse.borrow().as_ref().is_some_and(|pulse| pulse.offer.counted.contains_key("gpu"))
     }
@@ -414,15 +464,20 @@ impl Launcher {
         }
     }
 
+    /// Returns whether there is a daemon.
+    fn tell_daemon(&self, message: ToDaemon) -> bool {
+        self.daemon.borrow().as_ref().is_some_and(|daemon| daemon.send(message).is_ok())
+    }
+
     /// Has the daemon move a process with its descendants, and hold them there.
     async fn move_process(&self, pid: i32, node: &str, quota: CpuQuota) -> Result<(), String> {
+        self.ask_daemon(pid, ToDaemon::Move(pid, node.into(), quota)).await
+    }
+
+    /// Has the daemon do something with a process.
+    async fn ask_daemon(&self, pid: i32, request: ToDaemon) -> Result<(), String> {
         let (tell, told) = oneshot::channel();
-        if self
-            .daemon
-            .borrow()
-            .as_ref()
-            .is_some_and(|daemon| daemon.send(ToDaemon::Move(pid, node.into(), quota)).is_ok())
-        {
+        if self.tell_daemon(request) {
             self.moves.borrow_mut().insert(pid, tell);
         } else {
             drop(tell);

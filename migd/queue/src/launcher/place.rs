@@ -34,7 +34,7 @@ pub fn own_variables(scratch: &Scratch, share: &Share, has_gpus: bool) -> Vec<Te
 /// The variable that a process has unless its user has set it. A quota does not show in the number of CPUs, so libraries would start a
 /// thread for each of the node's. OpenMP, OpenBLAS, MKL and nproc(1) read this one.
 pub fn threads_variable(share: &Share) -> Text {
-    format!("OMP_NUM_THREADS={}", share.cpus).into()
+    format!("OMP_NUM_THREADS={}", share.cpus.max(1)).into()
 }
 
 impl Place {

@@ -1,6 +1,7 @@
 //! Starts a run's first process, with its variables and its files for input and output.
 
 use super::Launcher;
+use super::copy::Copy;
 use super::place::{Place, own_variables, threads_variable};
 use super::spawn::{Child, Plan, Stream};
 use crate::link::{Part, Work};
@@ -18,7 +19,7 @@ fn path_of(place: &Place, part: &Part, name: &Text) -> PathBuf {
 }
 
 /// Starts the job's command or script.
-pub fn start(launcher: &Launcher, place: &Place, part: &Part) -> io::Result<Child> {
+pub fn start(launcher: &Launcher, place: &Place, part: &Part, copy: Option<&Copy>) -> io::Result<Child> {
     let Place { work, group, scratch, .. } = place;
     let (launch, placement) = (&work.launch, &part.placement);
     let (script, host_file) = (Text::from(scratch.script()), Text::from(scratch.host_file()));
@@ -41,7 +42,8 @@ pub fn start(launcher: &Launcher, place: &Place, part: &Part) -> io::Result<Chil
     );
     let share = &placement.shares[part.share];
     let threads = threads_variable(share);
-    let own = own_variables(scratch, share, launcher.has_gpus());
+    let mut own = own_variables(scratch, share, launcher.has_gpus());
+    own.extend(copy.into_iter().flat_map(Copy::variables));
 
     let files = [
         (script.path(), text.map(|text| &text.0[..])),
@@ -59,7 +61,7 @@ pub fn start(launcher: &Launcher, place: &Place, part: &Part) -> io::Result<Chil
     let plan = Plan {
         group: Some(group),
         variables: [&threads].into_iter().chain(&launch.environment).chain(&told).chain(&own).collect(),
-        waits_for_move: share.node != launcher.node,
+        waits_for_move: share.node != launcher.node || copy.is_some_and(|copy| copy.address().is_some()),
         umask: launch.umask,
         streams: [Stream::File(stdin, OFlag::O_RDONLY), Stream::File(stdout, writes), stderr],
         makes: [(&*scratch.folder, None)]

@@ -1,11 +1,12 @@
 //! One run on this node, from the start of its program to the end of its last process.
 
+use super::copy::Copy;
 use super::files::Scratch;
 use super::group::Limits;
 use super::place::{Place, Steps};
 use super::spawn::{Child, ChildEnd};
 use super::{Launcher, Message, notice, program, steps, tree};
-use crate::link::{Arrival, Cause, CpuQuota, End, Part, RunOrder, RunReport, Work};
+use crate::link::{Arrival, Cause, CpuQuota, End, Part, RunOrder, RunReport, ToDaemon, Work};
 use api::quantity;
 use checkpoint::cli::handover::restorers;
 use queue_api::{Exit, Program, Share};
@@ -27,7 +28,9 @@ pub struct Run {
     pub part: Part,
     pub place: Rc<Place>,
     /// The first process.
-    child: Option<Child>,
+    pub child: Option<Child>,
+    /// Its part in a service.
+    pub copy: Option<Rc<Copy>>,
     pub begun: Instant,
     end: End,
     pub is_warned: bool,
@@ -46,13 +49,22 @@ pub struct Run {
 
 impl Run {
     /// Makes a run's group. An error is this node's, and not the job's.
-    pub fn new(launcher: Rc<Launcher>, part: Part, work: Rc<Work>, scratch: Scratch) -> io::Result<Run> {
+    pub fn new(
+        launcher: Rc<Launcher>,
+        part: Part,
+        work: Rc<Work>,
+        scratch: Scratch,
+        copy: Option<Rc<Copy>>,
+    ) -> io::Result<Run> {
         launcher.check_account(&work.owner, &part.placement.submit_node)?;
         let group = launcher.groups.take(limits(&part, &launcher.node))?;
+        let place = Rc::new(Place { work, group, scratch, steps: Steps::default() });
+        launcher.runs.borrow_mut().entry(part.serial).and_modify(|slot| slot.place = Rc::downgrade(&place));
         Ok(Run {
             launcher,
             part,
-            place: Rc::new(Place { work, group, scratch, steps: Steps::default() }),
+            place,
+            copy,
             child: None,
             begun: Instant::now(),
             end: End::default(),
@@ -72,12 +84,12 @@ impl Run {
         let number = part.placement.number;
         let scratch = if part.resumes { launcher.images.scratch(number) } else { Ok(Scratch::new(number)) };
         let scratch = scratch.map_err(|error| io::Error::other(format!("its image is gone: {error}")))?;
-        let mut run = Run::new(launcher, part, work, scratch)?;
+        let mut run = Run::new(launcher, part, work, scratch, None)?;
         let Place { work, group, scratch, .. } = &*run.place;
         run.child = match &work.launch.program {
             _ if run.part.resumes => Some(run.launcher.images.restore(number, &work.owner, group)?),
             Program::Command(_) | Program::Script { .. } if run.part.share == 0 => {
-                Some(program::start(&run.launcher, &run.place, &run.part)?)
+                Some(program::start(&run.launcher, &run.place, &run.part, None)?)
             }
             _ => scratch.make(&work.owner).map(|()| None)?,
         };
@@ -139,6 +151,10 @@ impl Run {
                         self.leave(home, daemon).await;
                         None
                     }
+                    Message::Replace(daemon) => {
+                        self.copy.iter().zip([daemon]).for_each(|(copy, daemon)| copy.ask_for_replacement(daemon));
+                        None
+                    }
                     Message::Arrive(..) => None,
                 },
                 _ = looks.tick() => self.look().await,
@@ -175,6 +191,9 @@ impl Run {
         match order {
             RunOrder::Stop { at_once } => {
                 self.is_cancelled = !at_once;
+                if let Some(copy) = self.copy.as_ref().filter(|_| !at_once) {
+                    copy.prepare_end().await;
+                }
                 return Some(self.stop(Cause::Stopped, at_once).await);
             }
             RunOrder::Park => match self.save().await {
@@ -191,7 +210,9 @@ impl Run {
             }
             // The daemon has stopped waiting for this answer.
             RunOrder::Rehome(Ok((_, next))) => self.report(RunReport::Stayed(next)),
-            RunOrder::Abandon(_) | RunOrder::Rehome(Err(_)) | RunOrder::CallOff => {}
+            RunOrder::Rehome(Err(_)) => self.copy.iter().for_each(|copy| copy.stay()),
+            RunOrder::Rebalance => drop(self.launcher.tell_daemon(ToDaemon::Rehome(self.part.serial))),
+            RunOrder::Abandon(_) | RunOrder::CallOff => {}
             RunOrder::Limit(limit_ms) => {
                 self.is_warned &= limit_ms <= self.part.limit_ms && limit_ms.is_some();
                 self.part.limit_ms = limit_ms;
@@ -293,7 +314,14 @@ impl Run {
     }
 
     async fn look(&mut self) -> Option<Cause> {
-        if self.launcher.must_pause() {
+        if let Some(copy) = self.copy.clone() {
+            if let Some(why) = copy.verdict() {
+                self.end.note = Some(why);
+                return Some(self.stop(Cause::Stopped, false).await);
+            }
+            copy.save_if_due(self).await;
+        // A copy serves its side of a cut, unless its lease forbids that.
+        } else if self.launcher.must_pause() {
             self.paused_since.get_or_insert_with(Instant::now);
             self.signal_all(libc::SIGSTOP);
             return None;

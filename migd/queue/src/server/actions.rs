@@ -37,6 +37,12 @@ impl Server {
         if !client.owner.may_act_for(job.record.owner.uid, &job.record.owner.name) {
             return Outcome::Forbidden(format!("it is a job of {}", job.record.owner.name));
         }
+        if let Some(copy) = job.record.copy.as_ref().filter(|_| !matches!(action, Action::Signal { .. })) {
+            return Outcome::Forbidden(format!(
+                "it is a copy of the service {}: see `mosctl service --help`",
+                copy.service
+            ));
+        }
         let (id, wanted) = (target.job, target.indices.as_ref());
         if wanted.is_some() && matches!(action, Action::Hold | Action::Release | Action::Update(_)) {
             let next = format!("name the job alone: {id}");
@@ -66,7 +72,7 @@ impl Server {
     }
 
     /// Changes the records of running tasks, and gives their launchers an order. Returns their number.
-    fn order_running(
+    pub(super) fn order_running(
         &mut self,
         id: u64,
         wanted: Option<&Indices>,
@@ -87,7 +93,7 @@ impl Server {
         count
     }
 
-    fn cancel(&mut self, id: u64, wanted: Option<&Indices>, by: u32) -> u64 {
+    pub(super) fn cancel(&mut self, id: u64, wanted: Option<&Indices>, by: u32) -> u64 {
         let running = self.order_running(
             id,
             wanted,

@@ -240,7 +240,7 @@ impl Server {
     }
 
     /// Whether a job finds its folder and its files on every node.
-    fn is_shared(&self, launch: &Launch) -> bool {
+    pub(super) fn is_shared(&self, launch: &Launch) -> bool {
         let files = [&launch.stdin, &launch.stderr].into_iter().flatten().chain([&launch.stdout]);
         let mut paths = files
             .filter(|file| file.0 != b"/dev/null")
@@ -299,7 +299,7 @@ impl Server {
     }
 
     /// The one copy of these variables.
-    fn environment(&mut self, variables: Vec<Text>) -> Arc<Environment> {
+    pub(super) fn environment(&mut self, variables: Vec<Text>) -> Arc<Environment> {
         let mut hasher = blake3::Hasher::new();
         variables.iter().for_each(|variable| _ = hasher.update(&variable.0).update(&[0]));
         let hash = hasher.finalize().to_hex().to_string();

@@ -1,7 +1,7 @@
 //! Serves one user's connection: passes requests to the server, and completes its answers from the database.
 
 use super::frames::{ENTRIES, Frames, hide};
-use super::{Answer, Client, Event, Service, requests};
+use super::{Answer, Client, Event, Handle, requests};
 use crate::link::{self, Owner, Stream};
 use queue_api::{Entry, Filter, Request, Response, State, Target};
 use std::io;
@@ -21,7 +21,7 @@ fn all_of(target: Target) -> Filter {
     Filter { targets: vec![target], ended_since_ms: Some(0), ..Filter::default() }
 }
 
-impl Service {
+impl Handle {
     /// Serves a user of a node until either side ends.
     pub async fn serve(&self, stream: Stream, owner: Owner, node: &str) -> io::Result<()> {
         // The user may name a node that has joined a moment ago.

@@ -50,7 +50,7 @@ impl Server {
     }
 
     /// The node whose CPUs would be least reserved with the run. They may all be reserved already: a slow job is better than none.
-    fn choose_home(&self, run: &Run, refusers: &[String]) -> Result<usize, &'static str> {
+    pub(super) fn choose_home(&self, run: &Run, refusers: &[String]) -> Result<usize, &'static str> {
         let job = self.jobs.get(run.job).ok_or("it has ended")?;
         let ([share], resources) = (&run.shares[..], &job.record.spec.resources) else {
             return Err("it runs on several nodes");
@@ -61,6 +61,11 @@ impl Server {
             (!resources.counted.is_empty(), "it has devices"),
         ];
         ties.into_iter().try_for_each(|(holds, why)| if holds { Err(why) } else { Ok(()) })?;
+        if job.record.copy.is_some() {
+            return self
+                .home_for_copy(run, refusers)
+                .ok_or("no other node on which it may run has room for it");
+        }
         let (nodes, mut held) = (self.nodes.view(), self.reserved());
         held[share.node] -= share.amount;
         let is_exclusive =
@@ -97,6 +102,7 @@ impl Server {
         let part = Part { serial: next, placement, share: 0, limit_ms: run.limit_ms, resumes: false };
         let (id, home) = (run.job, run.parts[0].0);
         self.send_work(node, id);
+        self.send_duty(node, id, false);
         self.nodes[node].send(Order::Expect(Box::new(part)));
         self.nodes[home].send(Order::Run(serial, RunOrder::Rehome(Ok((name, next)))));
         Some(())
@@ -208,7 +214,7 @@ impl Server {
         end: Option<End>,
     ) -> Option<()> {
         let run = self.runs.get_mut(&serial)?;
-        run.is_moving = false;
+        (run.is_moving, self.services.has_news) = (false, true);
         if let Some(end) = end {
             self.end_part(serial, node, end);
             return Some(());

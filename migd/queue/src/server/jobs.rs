@@ -170,7 +170,9 @@ impl Jobs {
         if let Some((line, place)) = self.places.remove(&id) {
             self.ready.get_mut(&line).map(|places| places.remove(&place));
         }
+        // Copies of services are placed by rules of their own.
         if obstacle.is_none()
+            && job.record.copy.is_none()
             && (!job.waiting.is_empty() || job.returning().next().is_some())
             && job.free_places() > 0
         {

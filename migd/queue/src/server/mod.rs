@@ -3,19 +3,22 @@
 //! | file | what |
 //! |---|---|
 //! | this one | the state, and the events |
-//! | `service` | the tasks that feed it: the database, links to launchers, clients |
+//! | `handle` | the tasks that feed it: the database, links to launchers, clients |
 //! | `job`, `jobs`, `nodes`, `disk` | the parts of its state |
 //! | `admission`, `forecast`, `requests`, `actions` | what users ask |
 //! | `schedule` | asks [`loadsched::queue`] what starts, moves and is parked |
 //! | `runs`, `reports` | tasks that run, and what launchers tell of them |
 //! | `homes` | runs that get another home |
+//! | `services`, `service_requests`, `copies` | the state of services, what users ask of them, and how their copies are kept running |
 
 mod actions;
 mod admission;
 mod clients;
+mod copies;
 mod disk;
 mod forecast;
 mod frames;
+mod handle;
 mod homes;
 mod job;
 mod jobs;
@@ -24,15 +27,16 @@ mod reports;
 mod requests;
 mod runs;
 mod schedule;
-mod service;
+mod service_requests;
+mod services;
 #[cfg(test)]
 mod simulation;
 
-pub use service::{Dial, Service};
+pub use handle::{Dial, Handle};
 
 use crate::link::{Order, Owner, Report, Serial};
 use crate::store::Stored;
-use crate::store::records::{Environment, Meta};
+use crate::store::records::{Environment, Meta, ServiceRecord};
 use disk::{Disk, Then, Written};
 use job::Job;
 use jobs::Jobs;
@@ -40,6 +44,7 @@ use loadsched::queue::{Stalls, Usage};
 use nodes::Nodes;
 use queue_api::{DEFAULT_QUEUE, Details, Entry, Filter, Request, Response, Target};
 use runs::Run;
+use services::Services;
 use setup::config::{NamedQueue, QueueSettings};
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::net::IpAddr;
@@ -94,6 +99,8 @@ pub enum Event {
     Written(Box<Written>),
     /// This comes each second: the nodes that are not down, and whether they are more than half of all.
     Members(Vec<String>, bool),
+    /// See [`crate::Cluster::loads`].
+    Loads(Vec<(String, f64, f64)>),
     /// A node has this address.
     Address(String, IpAddr),
     /// Another server may have the database now.
@@ -139,6 +146,7 @@ pub struct Inheritance {
     /// The jobs that have not ended, and those on which they depend.
     jobs: Vec<Stored>,
     usage: Usage,
+    services: Vec<ServiceRecord>,
 }
 
 pub struct Server {
@@ -149,6 +157,7 @@ pub struct Server {
     jobs: Jobs,
     nodes: Nodes,
     runs: BTreeMap<Serial, Run>,
+    services: Services,
     next_serial: Serial,
     usage: Usage,
     stalls: Stalls,
@@ -162,7 +171,7 @@ pub struct Server {
 
 impl Server {
     fn new(rules: Rules, inheritance: Inheritance, disk: impl FnOnce(Meta) -> Disk, now_ms: u64) -> Server {
-        let Inheritance { meta, jobs, usage } = inheritance;
+        let Inheritance { meta, jobs, usage, services } = inheritance;
         let mut server = Server {
             rules,
             now_ms,
@@ -170,6 +179,7 @@ impl Server {
             jobs: Jobs::default(),
             nodes: Nodes::default(),
             runs: BTreeMap::new(),
+            services: Services::new(services, &jobs, meta.epoch),
             next_serial: meta.epoch << 40,
             usage,
             stalls: Stalls::new(),
@@ -214,6 +224,14 @@ impl Server {
                 let node = self.nodes.place(&name, now_ms);
                 self.nodes[node].address = Some(address);
             }
+            Event::Loads(loads) => {
+                for (name, cpus, runnable) in loads {
+                    self.nodes
+                        .find(&name)
+                        .into_iter()
+                        .for_each(|node| self.nodes[node].load = (cpus, runnable));
+                }
+            }
             Event::Deposed => {}
         }
     }
@@ -240,6 +258,9 @@ impl Server {
                 None,
                 Some("the jobs for which it waited have ended otherwise than it needs"),
             );
+        }
+        if self.early.is_none() && std::mem::take(&mut self.services.has_news) {
+            self.tend_services();
         }
         if std::mem::take(&mut self.has_news) {
             self.schedule();
@@ -270,8 +291,11 @@ impl Server {
                 self.give_up(node);
             }
         }
+        if is_majority {
+            self.lose_copies(names);
+        }
         self.jobs.begin(self.now_ms);
-        self.has_news = true;
+        (self.has_news, self.services.has_news) = (true, true);
     }
 
     /// Does what has waited for a batch.
@@ -283,6 +307,7 @@ impl Server {
             match (then, &outcome) {
                 (Then::Accept(id, client), _) => {
                     let Some((record, program)) = submitted.remove(&id) else { continue };
+                    self.services.accept(&record);
                     self.accept(
                         &client,
                         Stored { record, program, tasks: Vec::new() },

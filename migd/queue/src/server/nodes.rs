@@ -24,6 +24,13 @@ pub struct Node {
     is_on_disk: bool,
     /// The job whose work its launcher has got last.
     pub work: Option<u64>,
+    /// When its launcher has said something last.
+    pub heard_ms: u64,
+    /// Its CPUs, and the mean number of its threads that want one.
+    pub load: (f64, f64),
+    pub proxy: queue_api::services::ProxyState,
+    /// The version of the table that its launcher has got last.
+    pub table: Option<u64>,
 }
 
 #[derive(Default)]
@@ -94,7 +101,7 @@ impl Nodes {
     /// The place of a node, which is new if it was not known.
     pub fn place(&mut self, name: &str, now_ms: u64) -> usize {
         self.find(name).unwrap_or_else(|| {
-            self.all.push(Node { name: name.into(), seen_ms: now_ms, ..Node::default() });
+            self.all.push(Node { name: name.into(), seen_ms: now_ms, heard_ms: now_ms, ..Node::default() });
             self.places.insert(name.into(), self.all.len() - 1);
             self.version += 1;
             self.all.len() - 1
@@ -102,7 +109,7 @@ impl Nodes {
     }
 
     pub fn set_link(&mut self, node: usize, link: Option<UnboundedSender<Order>>) {
-        (self.all[node].link, self.all[node].work) = (link, None);
+        (self.all[node].link, self.all[node].work, self.all[node].table) = (link, None, None);
         self.version += 1;
     }
 

@@ -7,11 +7,12 @@ use queue_api::{State, StepEntry, journal};
 
 impl Server {
     pub(super) fn hear(&mut self, node: usize, report: Report) {
+        self.nodes[node].heard_ms = self.now_ms;
         match report {
             Report::Hello(offer, held) => {
                 self.nodes.set_offer(node, offer);
                 self.compare(node, held);
-                self.has_news = true;
+                (self.has_news, self.services.has_news) = (true, true);
             }
             Report::Alive(offer, used) => {
                 self.nodes.set_offer(node, offer);
@@ -30,6 +31,11 @@ impl Server {
             Report::Run(serial, RunReport::Leaves(refusers)) => self.find_home(serial, &refusers),
             Report::Run(serial, RunReport::Stayed(next)) => self.hear_stayed(serial, next),
             Report::Run(serial, RunReport::Arrived) => drop(self.hear_next_home(serial, true, None)),
+            Report::Proxy(state) => self.nodes[node].proxy = state,
+            Report::Run(serial, RunReport::Health(health, runnable)) => {
+                self.note_health(node, serial, health, runnable)
+            }
+            Report::Run(serial, RunReport::Unwanted) => self.replace_copy(node, serial),
             Report::Echo => self.nodes[node].send(Order::Echo),
             Report::Run(serial, RunReport::Outgrown(bytes)) => self.grow(serial, node, bytes),
             Report::Run(serial, RunReport::Moved(to, failure)) => self.note_move(serial, &to, failure),
@@ -166,7 +172,7 @@ impl Server {
         }
     }
 
-    fn lose(&mut self, serial: Serial, node: usize) {
+    pub(super) fn lose(&mut self, serial: Serial, node: usize) {
         let ran_ms =
             self.runs.get(&serial).map_or(0, |run| self.nodes[node].seen_ms.saturating_sub(run.since_ms));
         let note = Some(format!("it was lost with {}", self.nodes[node].name));

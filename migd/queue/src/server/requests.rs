@@ -47,6 +47,7 @@ fn named(request: &mut Request) -> (&mut [Target], &mut [Dependency]) {
         Request::Act(Action::Update(Change { after: Some(after), .. }), targets) => (targets, after),
         Request::Act(_, targets) => (targets, &mut []),
         Request::Steps(_) | Request::Finish(_) | Request::Usage(..) | Request::Overview => (&mut [], &mut []),
+        Request::Services | Request::Serve(_) => (&mut [], &mut []),
     }
 }
 
@@ -126,6 +127,11 @@ impl Server {
             Request::Usage(..) => {
                 self.disk.then(Then::Answer(client, Answer::List(Vec::new(), Filter::default())))
             }
+            Request::Services => client.say(Response::Services(self.list_services(&client))),
+            Request::Serve(wish) => match self.change_services(&client, *wish) {
+                Ok(()) => self.disk.then(Then::Answer(client, Answer::Whole(Response::Done))),
+                Err(error) => refuse(error),
+            },
             Request::Overview => client.say(Response::Overview(self.overview())),
         }
     }

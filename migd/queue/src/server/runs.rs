@@ -66,12 +66,13 @@ impl Run {
             is_moving: false,
             is_ending: task.cancelled_by.is_some() || task.is_requeued,
             // A process that was restored has namespaces of its own.
-            can_move: is_plain && !job.spec.resources.exclusive && task.elapsed_ms == 0,
+            can_move: is_plain && job.copy.is_none() && !job.spec.resources.exclusive && task.elapsed_ms == 0,
             can_park: is_plain,
             used_bytes: 0,
             parked_for: None,
             next: None,
         };
+        run.can_park &= job.copy.is_none();
         task.next_home.iter().for_each(|name| run.head_for(task.offered, nodes.place(name, now_ms)));
         run
     }
@@ -173,6 +174,7 @@ impl Server {
             Vec::from_iter(self.runs.get(&part.serial)?.parts.iter().map(|(node, _)| *node).enumerate())
         {
             self.send_work(node, id);
+            self.send_duty(node, id, earlier.goes_on);
             self.nodes[node].send(Order::Start(Box::new(Part { share, ..part.clone() })));
         }
         Some(())
@@ -225,6 +227,7 @@ impl Server {
         let task = TaskRecord {
             number: part.placement.number,
             serial: part.serial,
+            born: if job.record.copy.is_some() { part.serial } else { 0 },
             state: State::Running,
             restarts: part.placement.restarts,
             shares: part.placement.shares.clone(),
@@ -276,16 +279,18 @@ impl Server {
         let Some(mut task) = job.live.remove(&run.index) else { return };
         let (record, reserved_cpu_ms) =
             (&job.record, task.shares.iter().map(|share| u64::from(share.cpus) * end.ran_ms).sum());
+        let note = end.note.clone();
         task.elapsed_ms += end.ran_ms;
         task.cpu_ms += end.cpu_ms;
         task.peak_bytes = task.peak_bytes.max(end.peak_bytes);
         (task.exit, task.is_saved, task.note) =
             (task.exit.or(end.exit), end.is_saved, end.note.or(task.note));
         task.shares[0].memory = run.parked_for.filter(|_| end.is_saved).unwrap_or(task.shares[0].memory);
-        let can_wait = !record.is_allocation;
+        let (can_wait, is_copy) = (!record.is_allocation, record.copy.is_some());
+        self.services.note_end(record, &mut task, (end.cause, end.ran_ms, note), self.now_ms);
         task.state = match end.cause {
-            _ if task.cancelled_by.is_some() && end.cause != Cause::Exited => State::Cancelled,
-            _ if task.is_requeued => State::Pending,
+            _ if task.cancelled_by.is_some() && (is_copy || end.cause != Cause::Exited) => State::Cancelled,
+            _ if task.is_requeued || is_copy => State::Pending,
             Cause::Lost if can_wait && !record.spec.no_requeue && task.restarts < MOST_RESTARTS => {
                 State::Pending
             }
@@ -320,9 +325,18 @@ impl Server {
             return self.end_task(run.job, run.index, TaskRecord { cancelled_by, ..task });
         }
         if task.state == State::Pending {
-            let TaskRecord { number, serial, offered, cpu_ms, note, .. } = task;
+            let TaskRecord { number, serial, offered, cpu_ms, note, goes_on, .. } = task;
             let restarts = task.restarts + u32::from(end.cause != Cause::Unfit);
-            task = TaskRecord { number, serial, offered, restarts, cpu_ms, note, ..TaskRecord::default() };
+            task = TaskRecord {
+                number,
+                serial,
+                offered,
+                restarts,
+                cpu_ms,
+                note,
+                goes_on,
+                ..TaskRecord::default()
+            };
         }
         self.disk.batch.tasks.insert((run.job, run.index), Some(task.clone()));
         self.jobs.get_mut(run.job).map(|job| job.live.insert(run.index, task));

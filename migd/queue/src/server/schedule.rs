@@ -68,6 +68,19 @@ impl Server {
         }
     }
 
+    /// Whether the limits of a job's user and group in its queue leave room for one more task of this size.
+    pub(super) fn is_within_limits(&self, job: &Job, amount: Amount) -> bool {
+        let mut limits = Limits::default();
+        let own = limits.of(self, job);
+        for run in self.runs.values().take_while(|_| !own.is_empty()) {
+            let places = self.jobs.get(run.job).map(|job| limits.of(self, job)).unwrap_or_default();
+            limits.take(&places, run);
+        }
+        let has_room =
+            |left: &Limit| left.tasks > 0 && left.cpus >= amount.cpus.into() && left.memory >= amount.memory;
+        own.iter().all(|place| has_room(&limits.left[*place]))
+    }
+
     fn candidates(&mut self) -> Vec<Candidate> {
         let mut all = Vec::new();
         for id in self.jobs.heads(DEPTH) {

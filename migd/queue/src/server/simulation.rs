@@ -2,7 +2,7 @@
 //! fail at random. `QUEUE_SEEDS` chooses the number of runs.
 
 use super::disk::{Disk, write_one};
-use super::{Answer, Client, Event, Rules, Server, service};
+use super::{Answer, Client, Event, Rules, Server, handle};
 use crate::link::{Cause, End, Held, Offer, Order, Owner, Report, RunOrder, RunReport, Serial};
 use crate::store::{Batch, Location, Store};
 use queue_api::{
@@ -106,7 +106,7 @@ impl Life {
     fn begin(location: &Location, now_ms: u64) -> Life {
         let (mut store, (to_write, batches)) =
             (Store::open(location).expect("opened"), std::sync::mpsc::channel());
-        let inheritance = service::inherit(&mut store).expect("read").expect("the only server");
+        let inheritance = handle::inherit(&mut store).expect("read").expect("the only server");
         let rules = Rules::new("a", &["/data".into()], &Default::default());
         Life {
             server: Server::new(rules, inheritance, |meta| Disk::new(meta, to_write), now_ms),

@@ -9,14 +9,14 @@ pub use sql::Location;
 
 use anyhow::{Context, Result, ensure};
 use queue_api::Sum;
-use records::{Environment, JobRecord, Meta, Program, TaskRecord};
+use records::{Environment, JobRecord, Meta, Program, ServiceRecord, TaskRecord};
 use serde::de::DeserializeOwned;
 use sql::Value::{Number, Text};
 use sql::{Row, Sql};
 use std::collections::{BTreeMap, HashMap};
 use std::sync::{Arc, Weak};
 
-const FORMAT: u32 = 1;
+const FORMAT: u32 = 2;
 /// The end of what has not ended.
 const NEVER: i64 = i64::MAX;
 const HOUR_MS: u64 = 3_600_000;
@@ -30,6 +30,8 @@ pub struct Batch {
     pub jobs: BTreeMap<u64, JobRecord>,
     /// By job and index. `None` removes the record.
     pub tasks: BTreeMap<(u64, u32), Option<TaskRecord>>,
+    /// By name. `None` removes the record.
+    pub services: BTreeMap<String, Option<ServiceRecord>>,
     /// Additions, by hour and user.
     usage: Vec<(u64, u32, Sum)>,
 }
@@ -40,6 +42,7 @@ impl Batch {
             && self.submitted.is_empty()
             && self.jobs.is_empty()
             && self.tasks.is_empty()
+            && self.services.is_empty()
             && self.usage.is_empty()
     }
 
@@ -65,6 +68,8 @@ impl Batch {
         earlier.jobs.append(&mut self.jobs);
         earlier.tasks.append(&mut self.tasks);
         (self.jobs, self.tasks, self.meta) = (earlier.jobs, earlier.tasks, self.meta.take().or(earlier.meta));
+        earlier.services.append(&mut self.services);
+        self.services = earlier.services;
         self.usage.append(&mut earlier.usage);
     }
 }
@@ -108,11 +113,11 @@ impl Store {
         let meta =
             found.first().map_or(Ok(Meta { format: FORMAT, ..Meta::default() }), |row| parse(row, 0))?;
         ensure!(
-            meta.format == FORMAT,
+            meta.format <= FORMAT,
             "the database has format {}, and this version knows {FORMAT}",
             meta.format
         );
-        let meta = Meta { epoch: meta.epoch + 1, ..meta };
+        let meta = Meta { format: FORMAT, epoch: meta.epoch + 1, ..meta };
         self.commit(&Batch { meta: Some(meta.clone()), ..Batch::default() })?;
         Ok(Some(meta))
     }
@@ -168,6 +173,15 @@ impl Store {
             let (ended, record) = (task.ended_ms.map_or(Number(NEVER), number), serde_json::to_string(task)?);
             sql.query(statement, &[job, index, number(task.number), ended, Text(&record)])?;
         }
+        for (name, service) in &batch.services {
+            sql.query("DELETE FROM services WHERE name = $1", &[Text(name)])?;
+            if let Some(service) = service {
+                sql.query(
+                    "INSERT INTO services VALUES ($1, $2)",
+                    &[Text(name), Text(&serde_json::to_string(service)?)],
+                )?;
+            }
+        }
         for (hour_ms, uid, sum) in &batch.usage {
             let statement = "INSERT INTO usage VALUES ($1, $2, $3, $4, $5, $6, $7, $8) \
                 ON CONFLICT (hour_ms, uid, user_name, account) DO UPDATE SET tasks = usage.tasks + excluded.tasks, \
@@ -191,6 +205,10 @@ impl Store {
     pub fn unfinished(&mut self) -> Result<Vec<u64>> {
         let rows = self.sql.query("SELECT id FROM jobs WHERE ended_ms = $1", &[Number(NEVER)])?;
         Ok(rows.iter().map(|row| row.numbers[0] as u64).collect())
+    }
+
+    pub fn services(&mut self) -> Result<Vec<ServiceRecord>> {
+        self.sql.query("SELECT record FROM services", &[])?.iter().map(|row| parse(row, 0)).collect()
     }
 
     /// The job of a number, and the index if the number is that of a task of its array.

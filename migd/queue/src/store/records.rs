@@ -1,6 +1,7 @@
 //! The records of the database. They are stored as JSON, so their fields keep their names.
 
 use crate::link::{Owner, Serial};
+use queue_api::services::{Route, ServiceSpec};
 use queue_api::{Array, Entry, Exit, Indices, Launch, Share, Spec, State, StepEntry, TaskId, Tasks, Text};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
@@ -41,6 +42,32 @@ pub struct JobRecord {
     pub rerun_after: Serial,
     /// The tasks that were cancelled before their first start, which have no records.
     pub cancelled: Vec<Cancelled>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub copy: Option<CopyOf>,
+}
+
+/// The place of a job in a service.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct CopyOf {
+    pub service: String,
+    pub number: u32,
+    pub port: u16,
+}
+
+/// A service.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct ServiceRecord {
+    pub spec: ServiceSpec,
+    /// The pattern of its copies' jobs, and their launch without its output.
+    pub job: JobRecord,
+    pub launch: Launch,
+    pub routes: Vec<Route>,
+    /// Copies that have begun with this start or an earlier one are to be restarted.
+    pub outdated_until: Serial,
+    /// It is removed when its last copy has ended.
+    pub is_stopping: bool,
 }
 
 /// Tasks that were cancelled together.
@@ -85,6 +112,12 @@ pub struct TaskRecord {
     pub number: u64,
     /// That of its last start.
     pub serial: Serial,
+    /// For a copy of a service, the serial that this start has had at its first home.
+    #[serde(skip_serializing_if = "is_zero")]
+    pub born: Serial,
+    /// The next start of such a copy is from its checkpoint.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub goes_on: bool,
     pub state: State,
     pub restarts: u32,
     pub shares: Vec<Share>,

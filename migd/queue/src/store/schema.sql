@@ -1,4 +1,4 @@
--- Format 1 of the queue's database, for SQLite and PostgreSQL alike. Times are Unix time in ms.
+-- Format 2 of the queue's database, for SQLite and PostgreSQL alike. Times are Unix time in ms.
 -- `ended_ms` is the largest BIGINT while something has not ended. Each `record` and `body` is JSON.
 CREATE TABLE IF NOT EXISTS meta (name TEXT PRIMARY KEY, body TEXT NOT NULL);
 
@@ -15,6 +15,9 @@ CREATE TABLE IF NOT EXISTS tasks (
     PRIMARY KEY (job, idx)
 );
 CREATE INDEX IF NOT EXISTS tasks_by_number ON tasks (number);
+
+-- Each service with its routes. Its copies are jobs. Format 1 lacks only this table.
+CREATE TABLE IF NOT EXISTS services (name TEXT PRIMARY KEY, record TEXT NOT NULL);
 
 -- Sums of all runs, by the hour of their end.
 CREATE TABLE IF NOT EXISTS usage (

@@ -7,7 +7,7 @@ use std::fs;
 use std::process::Stdio;
 use systest::lab::{Ran, moslab, unique_name, wait_for, wait_until};
 
-const MEASURES: [&str; 26] = [
+const MEASURES: [&str; 28] = [
     "freeze",
     "total",
     "heaps",
@@ -29,10 +29,12 @@ const MEASURES: [&str; 26] = [
     "balancer",
     "faults",
     "network",
+    "flows",
     "trusted",
     "shares",
     "make",
     "spread",
+    "routes",
     "queue",
 ];
 

@@ -63,6 +63,10 @@ pub enum Topic {
     Network,
     /// MPI ranks on a trusted network
     Trusted,
+    /// Routes against HAProxy configured by hand, beside a crowded node, and when a node dies
+    Routes,
+    /// `mosctl flows` of many connections, and what watching costs a server
+    Flows,
     /// The batch queue against Slurm and `xargs`: rates, the start of a job, lists, a million tasks
     Queue,
 }
@@ -77,7 +81,8 @@ impl Topic {
     pub fn lab(self) -> Lab {
         match self {
             Topic::Link => Lab::SlowLink,
-            Topic::Balancer | Topic::Faults | Topic::Network => Lab::Three,
+            Topic::Balancer | Topic::Faults | Topic::Network | Topic::Flows => Lab::Three,
+            Topic::Routes => Lab::Services,
             Topic::Trusted => Lab::ThreeTrusted,
             Topic::Shares | Topic::Make | Topic::Spread => Lab::ThreeWithShares,
             Topic::Shared | Topic::Rehome => Lab::SharedFolder,
@@ -98,6 +103,8 @@ pub enum Lab {
     ThreeTrusted,
     /// Each node has a share of the CPUs for itself.
     ThreeWithShares,
+    /// The same with a shared folder, and a fourth node for clients.
+    Services,
     Queue,
 }
 

@@ -24,6 +24,8 @@ pub enum Pane {
     Reserved,
     /// The jobs of the batch queue.
     Jobs,
+    /// Services, routes and traffic.
+    Network,
 }
 
 /// The purpose of a prompt.
@@ -90,8 +92,8 @@ pub enum Effect {
     Suspend,
     /// From now on, snapshots are to be of the whole cluster, or of this node alone.
     Scope(bool),
-    /// From now on, views of the batch queue are needed, or no longer.
-    Queue(bool),
+    /// From now on, the views of this pane are needed.
+    Turn(Pane),
     /// A request goes to the daemon. The text says in words what is being done.
     Ask(Request, String),
 }
@@ -107,6 +109,8 @@ pub struct Monitor {
     pub unanswered: Vec<Unanswered>,
     /// The last view of the batch queue, or why there is none. Absent until the first answer.
     pub queue: Option<Result<queue::View, api::ApiError>>,
+    /// The text of [`Pane::Network`].
+    pub network: String,
     /// The order of the processes.
     pub order: Order,
     /// Whether a graph over time stands in the place of the bars.
@@ -136,7 +140,7 @@ pub struct Monitor {
     /// Home and PID of the chosen process, which stay the same when rows move.
     chosen: Option<(String, i32)>,
     /// First visible row of the nodes, the migrations, the reservations and the jobs.
-    pub scrolled: [usize; 4],
+    pub scrolled: [usize; 5],
 }
 
 impl Monitor {
@@ -150,9 +154,10 @@ impl Monitor {
         matches!(self.pane, Pane::Reserved | Pane::Jobs)
     }
 
-    /// Turns to the batch queue, or back to the processes.
-    pub fn show_queue(&mut self, is_shown: bool) {
-        (self.pane, self.queue) = (if is_shown { Pane::Jobs } else { Pane::Processes }, None);
+    /// Turns to the batch queue, to the network, or back to the processes.
+    pub fn turn_to(&mut self, pane: Pane) -> Effect {
+        (self.pane, self.queue, self.network) = (pane, None, String::new());
+        Effect::Turn(pane)
     }
 
     /// The nodes to show.
@@ -284,10 +289,9 @@ impl Monitor {
                 self.whole = !self.whole;
                 return Effect::Scope(self.whole);
             }
-            KeyCode::Char('b') => {
-                self.show_queue(!self.shows_queue());
-                return Effect::Queue(self.shows_queue());
-            }
+            KeyCode::Char('b') if !self.shows_queue() => return self.turn_to(Pane::Jobs),
+            KeyCode::Char('n') if self.pane != Pane::Network => return self.turn_to(Pane::Network),
+            KeyCode::Char('b' | 'n') => return self.turn_to(Pane::Processes),
             KeyCode::Char('?') => self.popup = Some(Popup::Help),
             KeyCode::Char('/') => self.prompt = Some((Prompt::Filter, self.filter.clone())),
             KeyCode::Esc => {
@@ -319,6 +323,7 @@ impl Monitor {
             Pane::Nodes => (0, self.nodes().len()),
             Pane::Migrations => (1, self.snapshot.migrations.len()),
             Pane::Reserved => (2, queue.map_or(0, |view| view.overview.nodes.len())),
+            Pane::Network => (4, self.network.lines().count()),
             Pane::Jobs => (3, queue.map_or(0, |view| view.jobs(&self.filter).len())),
         };
         self.scrolled[at] = self.scrolled[at].saturating_add_signed(by).min(most.saturating_sub(1));
@@ -326,6 +331,11 @@ impl Monitor {
 
     /// Handles a key that concerns the chosen process.
     fn act(&mut self, letter: char) -> Effect {
+        if self.pane == Pane::Network {
+            self.message =
+                "that key is for processes, which `n` shows; `mosctl service` changes services".into();
+            return Effect::Draw;
+        }
         if self.shows_queue() {
             self.message =
                 "that key is for processes, which `b` shows; `mosq` changes the queue's jobs".into();
@@ -414,6 +424,7 @@ fn next(pane: Pane) -> Pane {
         Pane::Migrations => Pane::Nodes,
         Pane::Reserved => Pane::Jobs,
         Pane::Jobs => Pane::Reserved,
+        Pane::Network => Pane::Network,
     }
 }
 

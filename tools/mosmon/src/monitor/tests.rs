@@ -171,11 +171,11 @@ fn panes_take_turns_and_scroll() {
     press(&mut monitor, KeyCode::Tab);
     assert_eq!(monitor.pane, Pane::Migrations);
     press(&mut monitor, KeyCode::End);
-    assert_eq!(monitor.scrolled, [0, 2, 0, 0]);
+    assert_eq!(monitor.scrolled, [0, 2, 0, 0, 0]);
     press(&mut monitor, KeyCode::Tab);
     press(&mut monitor, KeyCode::Down);
     press(&mut monitor, KeyCode::Down);
-    assert_eq!(monitor.scrolled, [1, 2, 0, 0], "two nodes are shown");
+    assert_eq!(monitor.scrolled, [1, 2, 0, 0, 0], "two nodes are shown");
     press(&mut monitor, KeyCode::BackTab);
     assert_eq!(monitor.pane, Pane::Migrations);
 }

@@ -15,7 +15,7 @@ mod processes;
 mod queue;
 
 /// The list of keys that `?` shows.
-const KEYS: [(&str, &str); 25] = [
+const KEYS: [(&str, &str); 26] = [
     ("l s m u", "bars show load, speed, memory, utilisation"),
     ("v w", "bars stand, lie"),
     ("g", "a graph of the last ten minutes instead"),
@@ -33,6 +33,7 @@ const KEYS: [(&str, &str); 25] = [
     ("", ""),
     ("c", "the jobs of the whole cluster, or of this node"),
     ("b", "the batch queue, or the processes"),
+    ("n", "services, routes and traffic, or the processes"),
     ("< > r", "sort by another column; reverse"),
     ("T", "tree"),
     ("/", "filter: what contains this (job, command, user, node)"),
@@ -109,6 +110,12 @@ pub fn draw(monitor: &Monitor, palette: &Palette, frame: &mut Frame<'_>) {
     frame.render_widget(Paragraph::new(headline(monitor, *palette)), head);
     if monitor.shows_queue() {
         queue::draw(monitor, *palette, frame, top.union(bottom));
+    } else if monitor.pane == Pane::Network {
+        let wanted = monitor.filter.to_lowercase();
+        let lines = monitor.network.lines().filter(|line| line.to_lowercase().contains(&wanted));
+        let text = Paragraph::new(Vec::from_iter(lines.skip(monitor.scrolled[4]).map(Line::raw)));
+        let block = pane(monitor, *palette, Pane::Network, " services, routes and traffic ".into());
+        frame.render_widget(text.block(block), top.union(bottom));
     } else {
         nodes::draw(monitor, *palette, frame, top);
         processes::draw(monitor, *palette, frame, middle);
@@ -193,13 +200,19 @@ fn footline(monitor: &Monitor, palette: Palette) -> Line<'static> {
                 ("/", "filter"),
                 ("c", "cluster"),
                 ("b", "queue"),
+                ("n", "network"),
                 ("T", "tree"),
                 ("<>", "sort"),
                 ("g", "graph"),
                 ("e", "explain"),
                 ("lsmu", "bars"),
             ];
-            let keys = if monitor.shows_queue() { &of_queue[..] } else { &keys };
+            let of_network = [("q", "quit"), ("?", "keys"), ("/", "filter"), ("n", "processes")];
+            let keys = match monitor.pane {
+                Pane::Reserved | Pane::Jobs => &of_queue[..],
+                Pane::Network => &of_network,
+                _ => &keys,
+            };
             let spans = keys.iter().flat_map(|&(key, what)| {
                 [Span::styled(format!(" {key} "), palette.head()), Span::styled(what, palette.faint())]
             });

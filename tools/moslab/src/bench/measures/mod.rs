@@ -6,11 +6,13 @@ mod costs;
 mod families;
 mod faults;
 mod files;
+mod flows;
 mod freeze;
 mod network;
 mod queue;
 mod rehome;
 mod revisit;
+mod routes;
 mod shared;
 mod shares;
 mod slowdown;
@@ -66,6 +68,8 @@ impl Session<'_> {
             Topic::Faults => faults::measure(self),
             Topic::Network => network::measure(self),
             Topic::Trusted => network::trusted(self),
+            Topic::Routes => routes::measure(self),
+            Topic::Flows => flows::measure(self),
             Topic::Queue => queue::measure(self),
         }
     }

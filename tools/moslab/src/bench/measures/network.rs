@@ -35,18 +35,18 @@ pub fn trusted(session: &Session<'_>) -> Result<Measure> {
     ranks(session, Topic::Trusted, &mut measure).map(|()| measure)
 }
 
-fn has(session: &Session<'_>, programs: &str) -> bool {
+pub fn has(session: &Session<'_>, programs: &str) -> bool {
     run(session.cluster, 1, &format!("for one in {programs}; do command -v $one; done")).is_ok()
 }
 
-fn run(cluster: &Cluster, node: usize, script: &str) -> Result<String> {
+pub fn run(cluster: &Cluster, node: usize, script: &str) -> Result<String> {
     let ran = cluster.exec(node).args(["bash", "-euc", script]).output()?;
     ensure!(ran.status.success(), "`{script}` has failed: {}", String::from_utf8_lossy(&ran.stderr));
     Ok(String::from_utf8(ran.stdout)?)
 }
 
 /// Redis as the job `db`, which ends when this is dropped.
-struct Redis<'a> {
+pub struct Redis<'a> {
     cluster: &'a Cluster,
     address: Ipv4Addr,
     job: Child,
@@ -54,10 +54,10 @@ struct Redis<'a> {
 
 impl Redis<'_> {
     /// `own`: its own address. `others`: the number of further processes in its job.
-    fn start(cluster: &Cluster, own: Option<Ipv4Addr>, others: u32) -> Result<Redis<'_>> {
-        let server = "exec redis-server --protected-mode no --save ''";
+    pub fn start(cluster: &Cluster, own: Option<Ipv4Addr>, others: u32) -> Result<Redis<'_>> {
+        let server = "exec redis-server --protected-mode no --save '' --maxclients 12000";
         let script =
-            format!("ulimit -n 4096; cd /srv; for _ in $(seq {others}); do sleep inf & done; {server}");
+            format!("ulimit -n 16384; cd /srv; for _ in $(seq {others}); do sleep inf & done; {server}");
         let mut command = cluster.exec(1);
         command
             .args(["mosrun", "-J", "db"])
@@ -77,7 +77,7 @@ impl Redis<'_> {
     }
 
     /// Requests a second of ten clients.
-    fn rate(&self, requests: u32) -> Result<f64> {
+    pub fn rate(&self, requests: u32) -> Result<f64> {
         let said = run(
             self.cluster,
             3,

@@ -28,7 +28,7 @@ pub type Dial = Arc<dyn Fn(Arc<str>, Caller) -> Later<'static, Result<Stream>> +
 
 /// The way to a server that runs.
 #[derive(Clone)]
-pub struct Service {
+pub struct Handle {
     pub(super) events: mpsc::UnboundedSender<Event>,
     location: Location,
     readers: Arc<Semaphore>,
@@ -56,17 +56,17 @@ pub(super) fn inherit(store: &mut Store) -> Result<Option<Inheritance>> {
     for (at_ms, uid, cpu_ms) in store.reservations(now_ms().saturating_sub(8 * Usage::HALF_LIFE_MS))? {
         usage.add(uid, cpu_ms as f64, at_ms);
     }
-    Ok(Some(Inheritance { meta, jobs: all, usage }))
+    Ok(Some(Inheritance { meta, jobs: all, usage, services: store.services()? }))
 }
 
-impl Service {
+impl Handle {
     /// Starts a server. `None`: another node has the database.
     pub async fn start(
         config: &Config,
         cluster: Arc<dyn Cluster>,
         dial: Dial,
         location: Location,
-    ) -> Result<Option<Service>> {
+    ) -> Result<Option<Handle>> {
         let ((events, arrivals), (batches, to_write)) =
             (mpsc::unbounded_channel(), std::sync::mpsc::channel());
         let ((tell, told), place, written) = (oneshot::channel(), location.clone(), events.clone());
@@ -86,18 +86,18 @@ impl Service {
         tracing::info!(epoch, jobs = inheritance.jobs.len(), "this node serves the queue");
         let rules = Rules::new(&config.name, &config.shared, &config.queue);
         let server = Server::new(rules, inheritance, |meta| Disk::new(meta, batches), now_ms());
-        let service = Service {
+        let handle = Handle {
             events,
             location,
             readers: Arc::new(Semaphore::new(READERS)),
             cluster,
             addresses: Arc::default(),
         };
-        let members = service.clone().follow_members(dial, epoch);
+        let members = handle.clone().follow_members(dial, epoch);
         tokio::spawn(async move {
             tokio::select! { () = run(server, arrivals) => {}, () = members => {} }
         });
-        Ok(Some(service))
+        Ok(Some(handle))
     }
 
     /// Whether the server still runs.
@@ -138,6 +138,7 @@ impl Service {
             for name in names.iter().filter(|name| linked.insert(name.to_string())) {
                 links.spawn(self.clone().keep_link(Arc::clone(&dial), name.as_str().into(), epoch));
             }
+            let _ = self.events.send(Event::Loads(self.cluster.loads()));
             let _ = self.events.send(Event::Members(names, members.up.len() * 2 > members.known));
             sleep(Duration::from_secs(1)).await;
         }

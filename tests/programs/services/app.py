@@ -1,0 +1,46 @@
+"""A web application on $PORT, with TLS if it is given a certificate. Each answer names its service, its copy and its start, and counts."""
+
+import http.server
+import os
+import secrets
+import ssl
+import sys
+import threading
+import time
+
+START = secrets.token_hex(4)
+LOCK = threading.Lock()
+answers = 0
+
+
+class Handler(http.server.BaseHTTPRequestHandler):
+    protocol_version = "HTTP/1.1"
+    disable_nagle_algorithm = True
+
+    def do_GET(self) -> None:
+        global answers
+        if self.path == "/slow":
+            time.sleep(0.5)
+        with LOCK:
+            answers += self.path != "/health"
+            body = f"{os.environ.get('MOS_SERVICE')} {os.environ.get('MOS_COPY')} {START} {answers}\n".encode()
+        self.send_response(503 if self.path == "/health" and os.path.exists(f"sick-{START}") else 200)
+        self.send_header("Content-Length", str(len(body)))
+        self.end_headers()
+        self.wfile.write(body)
+
+    def log_message(self, format: str, *args: object) -> None:
+        pass
+
+
+class Server(http.server.ThreadingHTTPServer):
+    request_queue_size = 128
+
+
+server = Server(("", int(os.environ["PORT"])), Handler)
+if len(sys.argv) > 1:
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    context.load_cert_chain(sys.argv[1])
+    server.socket = context.wrap_socket(server.socket, server_side=True, do_handshake_on_connect=False)
+print("started", START, flush=True)
+server.serve_forever()
