@@ -146,10 +146,12 @@ type Contents = (Vec<ProcessImage>, Vec<Object>, Vec<(i32, Vec<u8>)>);
 
 impl Departing {
     /// Freezes a process and its descendants. `shared`: the folders that all machines have. `scratch`: the files that go along.
+    /// `port`: see [`inspect::ties::of`].
     pub fn freeze(
         root: i32,
         shared: &[PathBuf],
         scratch: &[PathBuf],
+        port: Option<u16>,
         address: &mut dyn OwnAddress,
     ) -> Result<Departing, String> {
         let mut tries = 0;
@@ -157,7 +159,7 @@ impl Departing {
             tries += 1;
             let (since, mut tree) =
                 (Instant::now(), FrozenTree::freeze(root).map_err(|error| error.to_string())?);
-            let read = Departing::read(&mut tree, shared, scratch, address);
+            let read = Departing::read(&mut tree, shared, scratch, port, address);
             if !matches!(read, Ok(Ok(_))) {
                 address.resume();
             }
@@ -174,6 +176,7 @@ impl Departing {
         tree: &mut FrozenTree,
         shared: &[PathBuf],
         scratch: &[PathBuf],
+        port: Option<u16>,
         address: &mut dyn OwnAddress,
     ) -> Result<Result<Contents, Vec<Blocker>>, dump::Error> {
         let maps =
@@ -186,7 +189,7 @@ impl Departing {
         let mut blockers = tree::blockers(&images);
         blockers
             .extend(inspect::new_surroundings(tree.pids(), Rules::Standalone).into_iter().map(|one| one.1));
-        blockers.extend(inspect::ties::of(&images, &[shared, scratch].concat()));
+        blockers.extend(inspect::ties::of(&images, &[shared, scratch].concat(), port));
         if !blockers.is_empty() {
             return Ok(Err(blockers));
         }

@@ -17,8 +17,9 @@ pub fn is_installed(path: &Path) -> bool {
     INSTALLED.iter().any(|folder| path.starts_with(folder)) && path.iter().all(|part| part != "src")
 }
 
-/// The ties of these processes, each once. `shared`: the folders that all machines have from one server.
-pub fn of(images: &[ProcessImage], shared: &[PathBuf]) -> Vec<Blocker> {
+/// The ties of these processes, each once. `shared`: the folders that all machines have from one server. `port`: clients
+/// of a listener at this port of all addresses will be told of the next machine.
+pub fn of(images: &[ProcessImage], shared: &[PathBuf], port: Option<u16>) -> Vec<Blocker> {
     let mut ties = BTreeSet::new();
     for image in images {
         ties.extend(local(&image.fs.cwd, false, shared).map(|name| format!("it works in {name}")));
@@ -28,7 +29,7 @@ pub fn of(images: &[ProcessImage], shared: &[PathBuf]) -> Vec<Blocker> {
         let has_address = image.supplement.own_address.is_some();
         let sockets =
             image.files.sockets.iter().filter(|socket| !has_address || socket.family == libc::AF_UNIX);
-        ties.extend(sockets.filter_map(of_socket));
+        ties.extend(sockets.filter(|socket| !is_followed(socket, port)).filter_map(of_socket));
         for vma in &image.mm.vmas {
             let Backing::File(file) = &vma.backing else { continue };
             ties.extend(segment_of(file).map(|_| "it has System V shared memory".into()));
@@ -66,6 +67,11 @@ fn of_file(file: &OpenFile, shared: &[PathBuf]) -> Option<String> {
         // The image has all of these, or they keep it from being made.
         _ => None,
     }
+}
+
+fn is_followed(socket: &SocketImage, port: Option<u16>) -> bool {
+    let name = linux::socket_address::read(&socket.name).filter(|_| socket.listening.is_some());
+    name.is_some_and(|name| name.ip().is_unspecified() && Some(name.port()) == port)
 }
 
 fn of_socket(socket: &SocketImage) -> Option<String> {

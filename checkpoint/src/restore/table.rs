@@ -152,10 +152,14 @@ pub struct SharedFiles {
 }
 
 /// Makes files that several processes of the image have (open file descriptions, the two ends of pipes), and all other
-/// pipes and sockets within it, filled with what was in them.
-pub fn make_shared(images: &[ProcessImage], objects: &Objects) -> Result<SharedFiles, RestoreError> {
+/// pipes and sockets within it, filled with what was in them. `empty`: the PIDs that tasks have already.
+pub fn make_shared(
+    images: &[ProcessImage],
+    objects: &Objects,
+    empty: &std::collections::BTreeSet<i32>,
+) -> Result<SharedFiles, RestoreError> {
     let terminals = Terminals::make(images)?;
-    let sockets = Sockets::make(images)?;
+    let sockets = Sockets::make(images, empty.clone())?;
     let pipes = Pipes::make(images.iter().map(|image| (&image.files, image.creds.owner())))?;
     let mut makers = FileSources { sockets, terminals: &terminals, pipes, objects };
     let mut given = vec![BTreeMap::new(); images.len()];

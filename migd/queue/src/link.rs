@@ -77,6 +77,8 @@ pub struct Processes {
     pub node: String,
     /// Their PIDs.
     pub pids: Vec<i32>,
+    /// Its port, if it is the copy of a service.
+    pub port: Option<u16>,
 }
 
 /// A run that the server has not written off.

@@ -146,7 +146,14 @@ impl Leaving {
         let series = state.jobs.plan_of(first).map(|plan| plan.destination.folder);
         spec.checkpoints.iter_mut().for_each(|wish| wish.series.clone_from(&series));
         let adoptee = Adoptee::Detached { spec, account, bytes, secret: rand::random() };
-        Ok(Sending { daemon: Arc::clone(&self.daemon), owner: self.owner.clone(), first, adoptee, near })
+        Ok(Sending {
+            daemon: Arc::clone(&self.daemon),
+            owner: self.owner.clone(),
+            first,
+            adoptee,
+            near,
+            port: None,
+        })
     }
 
     /// Brings all processes home, claims them, and ends their shepherds.

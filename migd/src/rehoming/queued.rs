@@ -109,7 +109,9 @@ async fn leave(daemon: &Arc<Daemon>, runs: &Runs, serial: u64) -> Result<(String
             };
         let owner = Owner { uid: owner.uid, gid: owner.gid, groups: owner.groups };
         let (adoptee, near) = (Adoptee::Queued(arrival), vec![folder.into()]);
-        let sending = Sending { daemon: Arc::clone(daemon), owner, first: pid, adoptee, near };
+        let port =
+            runs.processes().await.into_iter().find(|run| run.pids.contains(&pid)).and_then(|run| run.port);
+        let sending = Sending { daemon: Arc::clone(daemon), owner, first: pid, adoptee, near, port };
         // The daemon knows a run that has been a guest.
         let known = daemon.lock().jobs.job_of(pid).map(|job| job.number);
         let outcome = async {

@@ -47,6 +47,8 @@ pub struct Sending {
     pub adoptee: Adoptee,
     /// Paths of the job's own, near which its owner may be able to write.
     pub near: Vec<PathBuf>,
+    /// See [`Terms`].
+    pub port: Option<u16>,
 }
 
 impl Sending {
@@ -70,7 +72,9 @@ impl Sending {
             Adoptee::Detached { account, .. } => vec![api::jobs::scratch(account.id)],
         };
         let (folder, shared) = (self.make_folder().await?, self.daemon.config.shared.clone());
-        let outcome = self.carry_out(node, Terms { key, folder: folder.clone(), shared, scratch }).await;
+        let outcome = self
+            .carry_out(node, Terms { key, folder: folder.clone(), shared, scratch, port: self.port })
+            .await;
         // Neither end needs the offer any more, unless the new home has been silent.
         if !matches!(outcome, Err(Failure::Unheard(_))) {
             self.as_owner(move || fs::remove_dir_all(folder)).await;

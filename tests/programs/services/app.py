@@ -3,6 +3,7 @@
 import http.server
 import os
 import secrets
+import socket
 import ssl
 import sys
 import threading
@@ -10,6 +11,8 @@ import time
 
 START = secrets.token_hex(4)
 LOCK = threading.Lock()
+# Many servers have such a pair, to wake their own threads.
+PAIR = socket.socketpair()
 answers = 0
 
 

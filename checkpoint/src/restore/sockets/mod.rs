@@ -26,7 +26,7 @@ use linux::socket_address as address;
 
 use nix::errno::Errno;
 use std::cell::{Cell, OnceCell};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::path::PathBuf;
 
@@ -52,6 +52,8 @@ pub struct Sockets<'a> {
     /// The node to which the processes move; `None`: an image is restored. Processes that move live, so nobody can act
     /// under their PIDs. `SO_PEERCRED` then tells the right user and group, and the PID of this program.
     site: Option<Site<'a>>,
+    /// The PIDs that tasks of a job which changes its home have got ahead. Nobody can act under these either.
+    empty: BTreeSet<i32>,
 }
 
 /// A directory with a root for each name that nobody is to find. Dropped, it is removed.
@@ -68,7 +70,7 @@ impl Drop for HiddenRoot {
 
 impl<'a> Sockets<'a> {
     /// Makes the sockets, and connects them.
-    pub fn make(processes: &'a [ProcessImage]) -> Result<Sockets<'a>, RestoreError> {
+    pub fn make(processes: &'a [ProcessImage], empty: BTreeSet<i32>) -> Result<Sockets<'a>, RestoreError> {
         let Some(root) = processes.first() else {
             return Err(RestoreError::Unfit("there is no process in the image".into()));
         };
@@ -84,7 +86,7 @@ impl<'a> Sockets<'a> {
             [] => None,
             key => Held::ask(key).map_err(|errno| RestoreError::file("asking for its connections", errno))?,
         };
-        Sockets::connected(images, more, owners, held, None)
+        Sockets::connected(images, more, owners, held, None, empty)
     }
 
     fn connected(
@@ -93,11 +95,12 @@ impl<'a> Sockets<'a> {
         owners: BTreeMap<u64, Ids>,
         held: Option<Held>,
         site: Option<Site<'a>>,
+        empty: BTreeSet<i32>,
     ) -> Result<Sockets<'a>, RestoreError> {
         let by_ino = images.iter().enumerate().map(|(place, image)| (image.ino, place)).collect();
         let (made, files, gone, hidden, names) = Default::default();
         let mut sockets =
-            Sockets { images, more, by_ino, made, files, gone, owners, hidden, names, held, site };
+            Sockets { images, more, by_ino, made, files, gone, owners, hidden, names, held, site, empty };
         sockets.check()?;
         unix::connect_all(&mut sockets)?;
         internet::make_all(&mut sockets)?;
@@ -237,7 +240,7 @@ impl<'a> Sockets<'a> {
             ));
         }
         let groups = [ids.gid];
-        if self.site.is_some() {
+        if self.site.is_some() || self.empty.contains(&ids.pid) {
             let done = UserIds { uid: ids.uid, gid: ids.gid }.act(&work);
             let done = done.map_err(|source| RestoreError::file(what, source))?;
             return done.map_err(|errno| failed(image, what, errno));

@@ -23,7 +23,8 @@ impl MovingSockets {
             return Ok(MovingSockets::default());
         };
         let more = ConnectionsSupplement::default();
-        let sockets = Sockets::connected(images, &more, BTreeMap::new(), None, Some(site))?;
+        let sockets =
+            Sockets::connected(images, &more, BTreeMap::new(), None, Some(site), Default::default())?;
         let copies = sockets.made.iter().map(|(&place, made)| Ok((images[place].ino, made.try_clone()?)));
         let copies: std::io::Result<_> = copies.collect();
         let made = copies.map(MovingSockets).map_err(|source| RestoreError::file("a socket", source))?;

@@ -139,14 +139,14 @@ fn rebuild_all<R: Read>(
     let files = Cleanup::default();
     changes.begin_anew(images, &files)?;
     images.iter().try_for_each(|image| table::check(&image.files))?;
-    let shared = table::make_shared(images, &objects)?;
+    let empty = made_ahead(placed.as_ref());
+    let shared = table::make_shared(images, &objects, &empty)?;
     let mut put_back = changes::put_back(images)?;
     for path in &put_back {
         files.add(Created::Name(OsStr::from_bytes(path).into()));
     }
     put_back.extend(changes.gone.iter().filter(|path| changes.copied.contains_key(*path)).cloned());
     let objects = Some(objects);
-    let empty = made_ahead(placed.as_ref());
     let mut here = LocalFiles { shared, how, empty, objects, put_back, segments: Cleanup::default() };
     let cpu = OneCpu::take(images.len());
     let (clocks, mut family) = match placed {

@@ -111,6 +111,10 @@ impl Copy {
         })
     }
 
+    pub fn port(&self) -> u16 {
+        self.duty.port
+    }
+
     pub fn address(&self) -> Option<IpAddr> {
         self.duty.service.address
     }

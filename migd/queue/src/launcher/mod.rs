@@ -409,7 +409,13 @@ impl Launcher {
             let (place, placement) = (slot.place.upgrade()?, &slot.held.part.placement);
             let names = [place.work.spec.name.clone(), placement.task.to_string()];
             let node = placement.shares[slot.held.part.share].node.clone();
-            Some(link::Processes { names, uid: placement.user.0, node, pids: place.group.members() })
+            Some(link::Processes {
+                names,
+                uid: placement.user.0,
+                node,
+                pids: place.group.members(),
+                port: place.port,
+            })
         };
         self.runs.borrow().values().filter_map(of_slot).collect()
     }

@@ -14,6 +14,8 @@ pub struct Place {
     pub group: Group,
     pub scratch: Scratch,
     pub steps: Steps,
+    /// See [`crate::link::Processes`].
+    pub port: Option<u16>,
 }
 
 /// The variables that the launcher gives to all processes of a share.

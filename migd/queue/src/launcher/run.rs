@@ -58,7 +58,13 @@ impl Run {
     ) -> io::Result<Run> {
         launcher.check_account(&work.owner, &part.placement.submit_node)?;
         let group = launcher.groups.take(limits(&part, &launcher.node))?;
-        let place = Rc::new(Place { work, group, scratch, steps: Steps::default() });
+        let place = Rc::new(Place {
+            work,
+            group,
+            scratch,
+            steps: Steps::default(),
+            port: copy.as_ref().map(|copy| copy.port()),
+        });
         launcher.runs.borrow_mut().entry(part.serial).and_modify(|slot| slot.place = Rc::downgrade(&place));
         Ok(Run {
             launcher,

@@ -10,7 +10,8 @@ fn services_routes_and_flows_are_shown() {
     let Some((lab, mut browser)) = lab_with_page(1) else { return };
     lab.put("app.py", include_str!("../../../programs/services/app.py"));
     lab.put("client.py", include_str!("../../../programs/services/client.py"));
-    lab.sh("node1", "cd /srv; mosctl service start web -- python3 -S app.py && mosctl route add 8080 web").ok();
+    lab.sh("node1", "cd /srv; mosctl service start web -- python3 -S app.py && mosctl route add 8080 web")
+        .ok();
     lab.sh("node1", "mosctl route add 8080 web --path '/<img/src=x>'").ok();
     let _client = lab.start("node1", "cd /srv; exec python3 -S client.py node1:8080");
     browser.window(1280, 1200, "light");
@@ -22,7 +23,11 @@ fn services_routes_and_flows_are_shown() {
     browser.window(360, 700, "dark");
     assert_eq!(browser.value("document.documentElement.scrollWidth"), 360);
     let metrics = lab.sh("node1", &format!("curl -sSf http://{ADDRESS}/metrics")).ok();
-    for wanted in ["migd_service_copies_healthy{service=\"web\"} 1", "migd_flows{protocol=\"http\"}", "migd_route_requests_total{service=\"web\"}"] {
+    for wanted in [
+        "migd_service_copies_healthy{service=\"web\"} 1",
+        "migd_flows{protocol=\"http\"}",
+        "migd_route_requests_total{service=\"web\"}",
+    ] {
         assert!(metrics.contains(wanted), "{wanted} is missing:\n{metrics}");
     }
 }

@@ -8,7 +8,8 @@ fn copies_are_kept_running_scaled_and_restarted() {
     let Some(site) = Site::new(2, &["curl"]) else { return };
     let user = site.lab.user();
     let sh = |script: &str| site.sh(&user, script);
-    sh("mosctl service start web -- sh -c 'echo no such setting; exit 7'").fails(1, "status 7; its log ends with: no such setting");
+    sh("mosctl service start web -- sh -c 'echo no such setting; exit 7'")
+        .fails(1, "status 7; its log ends with: no such setting");
     sh("mosctl service start web -- missing").fails(1, "missing");
     sh("mosctl service start web --start-within 1s -- sleep 600").fails(1, "it has failed its checks");
     sh("mosctl service start 'a b' -- true").fails(2, "a service's name");
@@ -79,7 +80,10 @@ fn a_copy_leaves_a_crowded_node_with_its_memory() {
     site.root(&format!("mosctl service start web -- {APP}"));
     let copy = site.copies("web").remove(0);
     let before = site.ask(&copy);
-    let _crowd = site.lab.start(text(&copy, "node"), "for _ in $(seq $((4 * $(nproc)))); do timeout 60 yes >/dev/null & done; wait");
+    let _crowd = site.lab.start(
+        text(&copy, "node"),
+        "for _ in $(seq $((4 * $(nproc)))); do timeout 60 yes >/dev/null & done; wait",
+    );
     let moved = site.copies_when("web", |now| is_healthy(&now[0]) && now[0]["node"] != copy["node"]);
     assert_eq!(site.ask(&moved[0])[2], before[2]);
 }

@@ -13,7 +13,11 @@ fn start_away(site: &Site, script: &str) {
 fn a_copy_goes_on_from_its_checkpoint_when_its_node_dies() {
     let Some(site) = Site::new(3, &["curl", "haproxy"]) else { return };
     site.root("mosctl drain node1");
-    site.sh(&site.lab.user(), &format!("mosctl service start web -A 1s -- {APP} && mosctl route add 8080 web")).ok();
+    site.sh(
+        &site.lab.user(),
+        &format!("mosctl service start web -A 1s -- {APP} && mosctl route add 8080 web"),
+    )
+    .ok();
     site.root("mosctl undrain node1");
     let copy = site.copies("web").remove(0);
     let before = site.ask(&copy);
@@ -29,7 +33,11 @@ fn a_copy_goes_on_from_its_checkpoint_when_its_node_dies() {
     site.root("echo more >>web-1.log");
     let again = site.copies_when("web", |now| is_healthy(&now[0]) && now[0]["node"] != copy["node"]);
     let after = site.ask(&again[0]);
-    assert!(after[2] == before[2] && after[3].parse::<u32>().expect("a count") > 2, "{after:?} {}", site.root("cat web-1.log"));
+    assert!(
+        after[2] == before[2] && after[3].parse::<u32>().expect("a count") > 2,
+        "{after:?} {}",
+        site.root("cat web-1.log")
+    );
 }
 
 #[test]
@@ -39,7 +47,8 @@ fn a_copy_takes_its_address_and_its_clients_along() {
     start_away(&site, &format!("mosctl service start web --address {}200 --port 80 -- {APP}", site.network));
     let copy = site.copies("web").remove(0);
     let before = site.ask(&copy);
-    let mut client = site.lab.start("node1", &format!("cd /data; exec python3 -S client.py {}200", site.network));
+    let mut client =
+        site.lab.start("node1", &format!("cd /data; exec python3 -S client.py {}200", site.network));
     site.lab.until("node1", "mosctl flows --cluster | grep 'web.* http '");
     site.root(&format!("mosctl evacuate {}", text(&copy, "node")));
     let moved = site.copies_when("web", |now| is_healthy(&now[0]) && now[0]["node"] != copy["node"]);
@@ -56,9 +65,16 @@ fn a_copy_takes_its_address_and_its_clients_along() {
 #[ignore = "long"]
 fn a_single_copy_never_runs_twice() {
     let Some(site) = Site::new(3, &[]) else { return };
-    site.root(&format!("mosctl service start one --on node2,node3 --address {}200 -- python3 -S beat.py", site.network));
+    site.root(&format!(
+        "mosctl service start one --on node2,node3 --address {}200 -- python3 -S beat.py",
+        site.network
+    ));
     // The length of a cut is the subject: some end before the lease, some before the node is down, and some after the next start.
-    for seconds in [2.0, 4.5, 6.5, 12.0, 3.5, 5.5, 8.0, 12.0].into_iter().cycle().take(systest::setting("SERVICE_CUTS", 8)) {
+    for seconds in [2.0, 4.5, 6.5, 12.0, 3.5, 5.5, 8.0, 12.0]
+        .into_iter()
+        .cycle()
+        .take(systest::setting("SERVICE_CUTS", 8))
+    {
         site.lab.await_up("node1", 3);
         let copy = site.copies("one").remove(0);
         site.lab.verb("partition", &[text(&copy, "node")]).ok();
@@ -67,7 +83,8 @@ fn a_single_copy_never_runs_twice() {
             site.copies_when("one", |now| is_healthy(&now[0]) && now[0]["node"] != copy["node"]);
         }
         site.lab.verb("heal", &[]).ok();
-        site.lab.until("node1", &format!("bash -c ': </dev/tcp/{}'", text(&copy, "endpoint").replace(':', "/")));
+        site.lab
+            .until("node1", &format!("bash -c ': </dev/tcp/{}'", text(&copy, "endpoint").replace(':', "/")));
     }
     let starts = site.root("uniq beats");
     assert!(starts.lines().count() > 2, "{starts}");

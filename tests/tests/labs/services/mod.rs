@@ -20,12 +20,15 @@ struct Site {
 impl Site {
     /// `None`: labs cannot run, or one of these programs is missing.
     fn new(nodes: u32, programs: &[&str]) -> Option<Site> {
-        let has = |name: &&&str| ["/usr/bin", "/usr/sbin"].iter().any(|folder| std::path::Path::new(folder).join(name).exists());
+        let has = |name: &&&str| {
+            ["/usr/bin", "/usr/sbin"].iter().any(|folder| std::path::Path::new(folder).join(name).exists())
+        };
         if let Some(missing) = programs.iter().find(|name| !has(name)) {
             skips::skip_this(&format!("{missing} is not installed"));
             return None;
         }
-        let lab = systest::can_run_labs().then(|| Lab::still(nodes, &["--shared", "/data", "--set", "queue.kill_wait=2s"]))?;
+        let lab = systest::can_run_labs()
+            .then(|| Lab::still(nodes, &["--shared", "/data", "--set", "queue.kill_wait=2s"]))?;
         lab.put("app.py", include_str!("../../../programs/services/app.py"));
         lab.put("beat.py", include_str!("../../../programs/services/beat.py"));
         lab.put("client.py", include_str!("../../../programs/services/client.py"));
@@ -49,8 +52,10 @@ impl Site {
     #[track_caller]
     fn copies_when(&self, name: &str, holds: impl Fn(&[Value]) -> bool) -> Vec<Value> {
         wait_for(&format!("the copies of {name}"), || {
-            let all: Value = serde_json::from_str(&self.sh("root", "mosctl service list --json").stdout).ok()?;
-            let copies = all["services"].as_array()?.iter().find(|one| one["name"] == name)?["copies"].as_array()?;
+            let all: Value =
+                serde_json::from_str(&self.sh("root", "mosctl service list --json").stdout).ok()?;
+            let copies =
+                all["services"].as_array()?.iter().find(|one| one["name"] == name)?["copies"].as_array()?;
             holds(copies).then(|| copies.clone())
         })
     }
@@ -64,7 +69,10 @@ impl Site {
     /// The words in which a copy of `app.py` answers: its service, its number, its start, and its count.
     #[track_caller]
     fn ask(&self, copy: &Value) -> Vec<String> {
-        self.root(&format!("curl -sSf http://{}/", text(copy, "endpoint"))).split_whitespace().map(String::from).collect()
+        self.root(&format!("curl -sSf http://{}/", text(copy, "endpoint")))
+            .split_whitespace()
+            .map(String::from)
+            .collect()
     }
 }
 

@@ -7,11 +7,15 @@ fn requests_go_by_port_host_and_path() {
     let Some(site) = Site::new(2, &["curl", "haproxy"]) else { return };
     let user = site.lab.user();
     let sh = |script: &str| site.sh(&user, script);
-    sh(&format!("mosctl service start a -n 2 -- {APP} && mosctl service start b --max-requests 1 -- {APP}")).ok();
+    sh(&format!("mosctl service start a -n 2 -- {APP} && mosctl service start b --max-requests 1 -- {APP}"))
+        .ok();
     site.root(&format!("mosctl service start roots -- {APP}"));
-    sh("mosctl route add 8080 a --host WWW.example.org && mosctl route add 8080 b --host '*.example.org'").ok();
+    sh("mosctl route add 8080 a --host WWW.example.org && mosctl route add 8080 b --host '*.example.org'")
+        .ok();
     sh(r#"mosctl route add 8080 b --host www.example.org --path '/ä "${HOME}\' && mosctl route add 8081 a --protocol tcp"#).ok();
-    let service = |node: &str, host: &str, path: &str| site.root(&format!("curl -gs -H 'Host: {host}' '{node}:8080{path}' | cut -d' ' -f1"));
+    let service = |node: &str, host: &str, path: &str| {
+        site.root(&format!("curl -gs -H 'Host: {host}' '{node}:8080{path}' | cut -d' ' -f1"))
+    };
     for node in ["node1", "node2"] {
         assert_eq!(service(node, "www.example.org:8080", "/"), "a\n");
         assert_eq!(service(node, "mail.example.org", "/"), "b\n");
@@ -53,12 +57,18 @@ fn requests_go_by_port_host_and_path() {
 #[test]
 #[ignore = "long"]
 fn no_request_of_real_clients_fails_through_a_rolling_reboot() {
-    let Some(site) = Site::new(4, &["curl", "haproxy", "wrk", "swaks", "psql", "nginx", "aiosmtpd", "openssl"]) else { return };
+    let Some(site) =
+        Site::new(4, &["curl", "haproxy", "wrk", "swaks", "psql", "nginx", "aiosmtpd", "openssl"])
+    else {
+        return;
+    };
     let (ip, on) = (format!("{}200", site.network), "--on node1,node2,node3");
     // The clients' node takes no address.
     site.root("mosctl drain node4");
     site.root("openssl req -x509 -newkey rsa:2048 -nodes -subj /CN=test -addext subjectAltName=DNS:nginx.test,DNS:app.test -keyout both.pem -out both.pem");
-    site.root(&format!("mosctl service start web -n 3 {on} -- {APP} && mosctl route add 8080 web --address {ip}"));
+    site.root(&format!(
+        "mosctl service start web -n 3 {on} -- {APP} && mosctl route add 8080 web --address {ip}"
+    ));
     site.root(&format!("mosctl service start secure -n 2 {on} -- {APP} both.pem && mosctl route add 8443 secure --protocol tls --host app.test"));
     site.root(&format!("mosctl service start nginx -n 2 {on} -- sh nginx.sh && mosctl route add 8443 nginx --protocol tls --host nginx.test"));
     let mail = "sh -c 'exec aiosmtpd -n -l 0.0.0.0:$PORT -c aiosmtpd.handlers.Mailbox mail'";
@@ -69,7 +79,9 @@ fn no_request_of_real_clients_fails_through_a_rolling_reboot() {
         mosctl route add 5433 db --protocol tcp && psql -h node1 -p 5433 -U postgres -c 'create table calls (id serial)'"
     );
     site.sh(&site.lab.user(), &postgres).ok();
-    let hosts = format!("(cat /etc/hosts; echo {ip} nginx.test app.test) >/srv/hosts && mount --bind /srv/hosts /etc/hosts");
+    let hosts = format!(
+        "(cat /etc/hosts; echo {ip} nginx.test app.test) >/srv/hosts && mount --bind /srv/hosts /etc/hosts"
+    );
     let clients = site.lab.start("node4", &format!("{hosts}; cd /data; bash clients.sh {ip}"));
     site.lab.until("node4", "test -s /data/wrk-http");
     for node in ["node1", "node2", "node3"] {
@@ -82,6 +94,9 @@ fn no_request_of_real_clients_fails_through_a_rolling_reboot() {
     clients.end().ok();
     assert_eq!(site.root("cat failed 2>/dev/null || true"), "");
     assert_eq!(site.root("ls mail/new | wc -l"), site.root("wc -l <swaks"));
-    assert_eq!(site.root("psql -h node1 -p 5433 -U postgres -Atc 'select count(*) from calls'"), site.root("wc -l <psql"));
+    assert_eq!(
+        site.root("psql -h node1 -p 5433 -U postgres -Atc 'select count(*) from calls'"),
+        site.root("wc -l <psql")
+    );
     println!("{}", site.root("wc -l wrk-* curl-* swaks psql; mosctl service list"));
 }

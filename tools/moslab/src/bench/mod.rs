@@ -138,10 +138,10 @@ fn spec(lab: Lab, arguments: &BenchArgs) -> LabSpec {
     let has_share = matches!(lab, Lab::ThreeWithShares | Lab::Services) && !arguments.own_cpus;
     LabSpec {
         nodes: match lab {
- Lab::Services => 4,
- Lab::Three | Lab::ThreeTrusted | Lab::ThreeWithShares => 3,
- _ => 2,
-},
+            Lab::Services => 4,
+            Lab::Three | Lab::ThreeTrusted | Lab::ThreeWithShares => 3,
+            _ => 2,
+        },
         cpus_per_node: vec![if has_share { plan::cpus_of_a_node() } else { 0.0 }],
         own_cpus: arguments.own_cpus,
         bandwidth: if lab == Lab::SlowLink {
@@ -151,7 +151,9 @@ fn spec(lab: Lab, arguments: &BenchArgs) -> LabSpec {
         },
         round_trip: arguments.round_trip,
         settings: Vec::from_iter((lab == Lab::ThreeTrusted).then(|| "trusted_network=true".into())),
-        shared: Vec::from_iter(matches!(lab, Lab::Queue | Lab::SharedFolder | Lab::Services).then(|| queues::SHARED.into())),
+        shared: Vec::from_iter(
+            matches!(lab, Lab::Queue | Lab::SharedFolder | Lab::Services).then(|| queues::SHARED.into()),
+        ),
         ..LabSpec::default()
     }
 }

@@ -76,6 +76,8 @@ pub struct Terms {
     pub shared: Vec<PathBuf>,
     /// The files and folders that go along with the job.
     pub scratch: Vec<PathBuf>,
+    /// The port of a service's copy. Its listener goes along, as the proxies follow it.
+    pub port: Option<u16>,
 }
 
 /// The first message of the old end.

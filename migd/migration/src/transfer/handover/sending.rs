@@ -59,9 +59,9 @@ pub fn run(root: i32) -> anyhow::Result<()> {
     let mut memory = PreCopy::resume(&candidates, manner, BTreeMap::new());
     memory.leave_shared();
     let ahead = memory.run(&mut out, page_streams, &mut || sender.goes_on());
-    let Terms { shared, scratch, .. } = &sender.terms;
+    let Terms { shared, scratch, port, .. } = &sender.terms;
     let frozen = ahead.map_err(anyhow::Error::from).and_then(|()| {
-        Departing::freeze(root, shared, scratch, &mut sender.address).map_err(anyhow::Error::msg)
+        Departing::freeze(root, shared, scratch, *port, &mut sender.address).map_err(anyhow::Error::msg)
     });
     let outcome = frozen.map_err(|error| sender.explain(error)).and_then(|mut job| {
         let sent =

@@ -15,7 +15,12 @@ use std::process::Stdio;
 const LOOK: &str = "mosctl flows --cluster --json";
 
 /// Does `work` while a script runs on a node.
-fn beside<T>(session: &Session<'_>, node: usize, script: &str, work: impl FnOnce() -> Result<T>) -> Result<T> {
+fn beside<T>(
+    session: &Session<'_>,
+    node: usize,
+    script: &str,
+    work: impl FnOnce() -> Result<T>,
+) -> Result<T> {
     let mut child = session.cluster.exec(node).args(["bash", "-c", script]).stdout(Stdio::null()).spawn()?;
     let done = work();
     signal(&child, Signal::SIGTERM);
@@ -45,10 +50,17 @@ pub fn measure(session: &Session<'_>) -> Result<Measure> {
 
     // Each turn has new connections, so that nothing is known of them.
     let idle = format!("ulimit -n 16384; exec redis-benchmark -h {} -I -c {connections}", cluster.address(1));
-    let all_are_there = format!("redis-cli -h {} info clients | grep ^connected_clients:{}", cluster.address(1), connections + 1);
+    let all_are_there = format!(
+        "redis-cli -h {} info clients | grep ^connected_clients:{}",
+        cluster.address(1),
+        connections + 1
+    );
     let look = || {
-        wait::until(PATIENCE, 100, || run(cluster, 3, &all_are_there).ok()).context("the clients have not connected")?;
-        let timed = format!("TIMEFORMAT=%R; {{ time {LOOK} >/srv/flows; }} 2>&1; test $(grep -o '\"job\"' /srv/flows | wc -l) -ge {connections}");
+        wait::until(PATIENCE, 100, || run(cluster, 3, &all_are_there).ok())
+            .context("the clients have not connected")?;
+        let timed = format!(
+            "TIMEFORMAT=%R; {{ time {LOOK} >/srv/flows; }} 2>&1; test $(grep -o '\"job\"' /srv/flows | wc -l) -ge {connections}"
+        );
         Ok(run(cluster, 2, &timed)?.trim().parse()?)
     };
     let secs: Vec<f64> = (0..repeat).map(|_| beside(session, 3, &idle, look)).collect::<Result<_>>()?;
