@@ -136,6 +136,15 @@ impl Cluster {
         command
     }
 
+    /// Like [`Cluster::exec`], but as little held to the node's share of the CPUs as its daemon is.
+    pub fn exec_unlimited(&self, node: usize) -> Command {
+        let mut command = own_program();
+        command
+            .args(["exec", "--name", self.place.name(), "--unlimited", self.name(node), "--"])
+            .stdin(Stdio::null());
+        command
+    }
+
     /// Has the lab's supervisor carry out an order.
     pub fn order(&self, order: &Order) -> Result<()> {
         control::order(&self.place, order)

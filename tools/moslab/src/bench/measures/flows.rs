@@ -48,7 +48,8 @@ pub fn measure(session: &Session<'_>) -> Result<Measure> {
     measure.row("a busy Redis").ratios("watched_to_unwatched", &ratios);
     measure.want("time of a busy Redis, watched each second ÷ unwatched", stats::median(&ratios), 1.02);
 
-    // Each turn has new connections, so that nothing is known of them.
+    // Each turn has new connections, so that nothing is known of them. Those of the last one must not keep their ports.
+    run(cluster, 3, "echo 0 >/proc/sys/net/ipv4/tcp_max_tw_buckets")?;
     let idle = format!("ulimit -n 16384; exec redis-benchmark -h {} -I -c {connections}", cluster.address(1));
     let all_are_there = format!(
         "redis-cli -h {} info clients | grep ^connected_clients:{}",

@@ -10,7 +10,7 @@ use crate::bench::stats;
 use crate::bench::subject::PATIENCE;
 use crate::control::Order;
 use crate::wait;
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, ensure};
 use std::io::{BufRead, BufReader};
 use std::net::Ipv4Addr;
 use std::process::Stdio;
@@ -27,14 +27,20 @@ fn sh(cluster: &Cluster, node: usize, script: &str) -> Result<String> {
     run(cluster, node, &format!("cd {SHARED}; {script}"))
 }
 
-/// The requests a second and the 99th percentile in ms at a port of node 1.
-fn load(cluster: &Cluster, port: u16, connections: u32, secs: u32) -> Result<[f64; 2]> {
-    let said = sh(
-        cluster,
-        CLIENTS,
-        &format!("bash routes.sh load {}:{port} {connections} {secs}", cluster.address(1)),
-    )?;
-    serde_json::from_str(&said).context("the words of wrk")
+/// Calls a function of `routes.sh` outside of the node's share of the CPUs, where the cluster's proxy is too.
+fn unlimited(cluster: &Cluster, node: usize, words: &str) -> Result<String> {
+    let ran = cluster
+        .exec_unlimited(node)
+        .args(["bash", "-c", &format!("cd {SHARED}; bash routes.sh {words}")])
+        .output()?;
+    ensure!(ran.status.success(), "`{words}` has failed: {}", String::from_utf8_lossy(&ran.stderr));
+    Ok(String::from_utf8(ran.stdout)?)
+}
+
+/// The requests a second and the 99th percentile in ms at a port of node 1. Each connection pauses between two requests.
+fn load(cluster: &Cluster, port: u16, connections: u32, secs: u32, pause_ms: u32) -> Result<[f64; 2]> {
+    let words = format!("load {}:{port} {connections} {secs} {pause_ms}", cluster.address(1));
+    serde_json::from_str(&unlimited(cluster, CLIENTS, &words)?).context("the words of wrk")
 }
 
 pub fn measure(session: &Session<'_>) -> Result<Measure> {
@@ -62,12 +68,9 @@ pub fn measure(session: &Session<'_>) -> Result<Measure> {
 fn throughput(session: &Session<'_>, measure: &mut Measure) -> Result<()> {
     let (cluster, secs) = (session.cluster, if session.plan.short { 1 } else { 3 });
     // These copies get into the proxy as later ones do: through its runtime API.
-    sh(
-        cluster,
-        1,
-        "mosctl service restart quick; bash routes.sh by_hand 9080 $(bash routes.sh copies quick)",
-    )?;
-    let rate = |port| load(cluster, port, 32, secs).map(|[rate, _]| rate);
+    sh(cluster, 1, "mosctl service restart quick")?;
+    unlimited(cluster, 1, "by_hand 9080 $(bash routes.sh copies quick)")?;
+    let rate = |port| load(cluster, port, 32, secs, 0).map(|[rate, _]| rate);
     let turn = |_| {
         let [ours, by_hand, by_hand_again, ours_again] = [rate(8080)?, rate(9080)?, rate(9080)?, rate(8080)?];
         Ok((ours + ours_again) / (by_hand + by_hand_again))
@@ -90,14 +93,14 @@ fn crowded(session: &Session<'_>, measure: &mut Measure) -> Result<()> {
         sh(cluster, node, "python3 application.py 7000 >/dev/null 2>&1 & echo $! >/srv/static.pid")?;
     }
     let fixed = [1, 2, 3].map(|node| format!("{}:7000", cluster.address(node))).join(" ");
-    sh(cluster, 1, &format!("bash routes.sh by_hand 9081 {fixed}"))?;
+    unlimited(cluster, 1, &format!("by_hand 9081 {fixed}"))?;
     sh(
         cluster,
         3,
         "mosrun --detach -h -J crowd -o /dev/null sh -c 'for _ in 1 2 3 4 5 6; do yes & done; wait'",
     )?;
     std::thread::sleep(Duration::from_secs(10));
-    let turn = |_| Ok([load(cluster, 8081, 6, secs)?[1], load(cluster, 9081, 6, secs)?[1]]);
+    let turn = |_| Ok([load(cluster, 8081, 6, secs, 20)?[1], load(cluster, 9081, 6, secs, 20)?[1]]);
     let turns: Result<Vec<[f64; 2]>> = (0..session.plan.repeat).map(turn).collect();
     sh(cluster, 3, "mosctl kill job:crowd; mosctl service stop app")?;
     (1..=3).try_for_each(|node| {

@@ -23,9 +23,11 @@ by_hand() {
 # The addresses of the copies of the service $1.
 copies() { mosctl service list | awk -v name="$1" '$1 == name { print $6 }'; }
 
-# Prints the requests a second and the 99th percentile in ms of $2 connections to the address $1, for $3 seconds.
+# Prints the requests a second and the 99th percentile in ms of $2 connections to the address $1, for $3 seconds. Each pauses for $4 ms
+# between two requests.
 load() {
-  wrk -t 1 -c "$2" -d "$3" --timeout 20s --latency "http://$1/" | awk '
+  if (($4 > 0)); then echo "function delay() return $4 end"; fi >/srv/wrk.lua
+  wrk -s /srv/wrk.lua -t 1 -c "$2" -d "$3" --timeout 20s --latency "http://$1/" | awk '
     /errors|Non-2xx/ { print > "/dev/stderr"; failed = 1 }
     $1 == "99%" { ms = $2 * ($2 ~ /us/ ? 0.001 : $2 ~ /ms/ ? 1 : 1000) }
     $1 == "Requests/sec:" { printf "[%s, %s]", $2, ms }
