@@ -175,8 +175,14 @@ impl Cluster for Link {
         self.0.lock().own.reserve_for_queue(cpus, bytes);
     }
 
+    /// A load counts when it has lasted, and ends at once.
     fn loads(&self) -> Vec<(String, f64, f64)> {
-        self.0.lock().nodes().into_iter().map(|node| (node.name, node.cpus, node.runnable)).collect()
+        self.0
+            .lock()
+            .nodes()
+            .into_iter()
+            .map(|node| (node.name, node.cpus, node.runnable.min(node.steady_runnable)))
+            .collect()
     }
 
     fn lease(self: Arc<Self>, claim: Claim) -> Later<'static, bool> {

@@ -18,6 +18,8 @@ pub struct Site {
     pub has_room: bool,
     /// The service's copies there.
     pub copies: u32,
+    /// Those among them that are healthy.
+    pub healthy: u32,
     /// The copies of all services there.
     pub all_copies: u32,
     /// The part of a CPU that a copy can get there: see [`cpu_share`].
@@ -31,8 +33,15 @@ pub fn cpu_share(cpus: f64, runnable: f64) -> f64 {
 
 /// The weight of a copy. It falls with the square of its share: a crowded copy is slower, and each request also waits for its turn
 /// on the CPU. Only powers of two are used, so that small changes of load change no proxy.
-pub fn weight(cpu_share: f64) -> u32 {
+fn weight(cpu_share: f64) -> u32 {
     1 << (f64::from(FULL_WEIGHT) * cpu_share * cpu_share).max(1.0).log2().round() as u32
+}
+
+/// The weight of a service's copies on a node. HAProxy takes all idle copies for equal, whatever their weights. So those in a crowd get
+/// none, if two other nodes can stand in for them.
+pub fn weight_at(sites: &[Site], at: usize) -> u32 {
+    let free = sites.iter().filter(|site| site.healthy > 0 && site.cpu_share >= CROWDED).count();
+    if sites[at].cpu_share < CROWDED * FREE && free >= 2 { 0 } else { weight(sites[at].cpu_share) }
 }
 
 fn best(sites: &[Site], is_fit: impl Fn(&Site) -> bool) -> Option<usize> {
@@ -71,7 +80,13 @@ mod tests {
 
     fn sites(all: &[(u32, f64)]) -> Vec<Site> {
         all.iter()
-            .map(|&(copies, cpu_share)| Site { has_room: true, copies, all_copies: copies, cpu_share })
+            .map(|&(copies, cpu_share)| Site {
+                has_room: true,
+                copies,
+                healthy: copies,
+                all_copies: copies,
+                cpu_share,
+            })
             .collect()
     }
 
@@ -95,6 +110,8 @@ mod tests {
 
     #[test]
     fn weights_and_pauses() {
+        assert_eq!(weight_at(&sites(&[(1, 0.2), (1, 1.0), (1, 0.6)]), 0), 0);
+        assert_eq!(weight_at(&sites(&[(1, 0.2), (2, 1.0), (0, 1.0)]), 0), 2);
         assert_eq!([0.0, 1.0, 3.0, 50.0].map(|runnable| weight(cpu_share(2.0, runnable))), [64, 64, 16, 1]);
         assert_eq!([0, 1, 2, 3, 9, u32::MAX].map(pause_ms), [0, 0, 500, 1000, 60_000, 60_000]);
     }

@@ -11,7 +11,7 @@ use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
 /// The length of the window, and the pause between two reads of the taps in it.
-const WINDOW: Duration = Duration::from_millis(80);
+const WINDOW: Duration = Duration::from_millis(60);
 const PAUSE: Duration = Duration::from_millis(10);
 /// The age up to which a sample serves for a rate, and up to which a protocol is remembered.
 const FRESH: Duration = Duration::from_secs(20);
@@ -197,7 +197,7 @@ impl Meter {
             }
         }
         // However long the list has taken, the taps get most of a window.
-        let until = until.max(Instant::now() + WINDOW * 3 / 4);
+        let until = until.max(Instant::now() + WINDOW * 5 / 6);
         while !servers.is_empty() && Instant::now() < until {
             std::thread::sleep(PAUSE);
             for (id, tap) in &mut taps {

@@ -11,7 +11,7 @@ use api::quantity;
 use loadsched::services::LEASE_MS;
 use nix::sched::{CloneFlags, setns, unshare};
 use queue_api::Text;
-use queue_api::services::{Check, Health};
+use queue_api::services::Health;
 use std::cell::{Cell, RefCell};
 use std::collections::HashMap;
 use std::fs::File;
@@ -198,7 +198,7 @@ impl Copy {
         };
         let prepare = async {
             self.await_lease().await?;
-            if self.address().is_none() && self.duty.service.check != Check::None {
+            if self.address().is_none() {
                 // Otherwise another program would pass the checks, and get the requests.
                 TcpListener::bind(self.endpoint)
                     .map_err(|error| format!("port {}: {error}", self.duty.port))?;

@@ -138,12 +138,14 @@ impl Server {
 
     /// The nodes as a service sees them. A copy needs so much there, and its job must be allowed.
     fn sites(&self, service: &Service, holdings: &Holdings, needs: Amount, allowed: &[bool]) -> Vec<Site> {
-        let mut own = vec![(0, 0.0); self.nodes.len()];
+        let mut own = vec![(0, 0, 0.0); self.nodes.len()];
         for (copy, run) in service.copies.values().filter_map(|copy| Some((copy, self.run_of(copy)?))) {
-            let (count, runnable) = &mut own[run.shares[0].node];
-            (*count, *runnable) = (*count + 1, *runnable + copy.runnable);
+            let (count, healthy, runnable) = &mut own[run.shares[0].node];
+            *count += 1;
+            *healthy += u32::from(copy.health == Health::Healthy && !run.is_ending && run.next.is_none());
+            *runnable += copy.runnable;
         }
-        let site = |(at, (copies, runnable)): (usize, (u32, f64))| {
+        let site = |(at, (copies, healthy, runnable)): (usize, (u32, u32, f64))| {
             let has_its_port = service.record.spec.port.is_none() || copies == 0;
             let (cpus, all_runnable) = self.nodes[at].load;
             Site {
@@ -151,6 +153,7 @@ impl Server {
                     && allowed.get(at) == Some(&true)
                     && holdings.room[at].is_some_and(|room| needs.fits(&room)),
                 copies,
+                healthy,
                 all_copies: holdings.copies[at],
                 cpu_share: policy::cpu_share(cpus, all_runnable - runnable),
             }
@@ -235,7 +238,7 @@ impl Server {
         let places = Vec::from_iter(runs.iter().map(|run| run.map(|run| (run.serial, run.shares[0].node))));
         for (copy, place) in self.services.all.get_mut(name)?.copies.values_mut().zip(places) {
             let Some((serial, node)) = place else { continue };
-            copy.weight = policy::weight(sites[node].cpu_share);
+            copy.weight = policy::weight_at(&sites, node);
             // The copies of a node that is being emptied are left to its evacuation.
             let is_misplaced =
                 may_move && holdings.room[node].is_some() && policy::better(&sites, node).is_some();
@@ -315,8 +318,7 @@ impl Server {
                 .copies
                 .values()
                 .filter(|copy| copy.health == Health::Healthy && self.run_of(copy).is_some_and(stays));
-            let weights =
-                serving.filter_map(|copy| Some((self.endpoint(service, copy)?, copy.weight.max(1))));
+            let weights = serving.filter_map(|copy| Some((self.endpoint(service, copy)?, copy.weight)));
             Pool { max_requests: service.record.spec.max_requests, weights: weights.collect() }
         };
         let routed = self.services.all.iter().filter(|(_, service)| !service.record.routes.is_empty());
