@@ -8,7 +8,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::path::Path;
 
-/// The name of a backend's last resort. It takes no connection, so a request is tried again until a copy is back.
+/// The name of a backend's last resort. It is a privileged port that nothing uses, so a request is refused there, and is tried again
+/// until a copy is back. HAProxy pauses between such tries only if the refusal comes from the network.
 pub const WAITING_ROOM: &str = "wait";
 
 /// A copy that refuses, or is silent for 300 ms, costs the client nothing but that time. A request that has reached a copy is never
@@ -43,10 +44,11 @@ pub fn server_name(endpoint: SocketAddr) -> String {
 }
 
 /// The words behind that name. The checks find a dead node long before the cluster does, and are reset before a copy can accept them.
+/// Idle connections are closed soon, as they would keep a copy from moving.
 pub fn server(endpoint: SocketAddr, weight: u32, pool: &Pool) -> String {
     let most = pool.max_requests.unwrap_or(0).min(1 << 20);
     format!(
-        "{endpoint} weight {weight} maxconn {most} check inter 300ms fall 2 rise 1 pool-max-conn -1 pool-purge-delay 5s"
+        "{endpoint} weight {weight} maxconn {most} check inter 300ms fall 2 rise 1 pool-max-conn -1 pool-purge-delay 250ms"
     )
 }
 
@@ -141,7 +143,7 @@ impl Shape {
             lines.push(format!("backend {name}"));
             lines.extend(name.starts_with("http:").then(|| "  mode http".into()));
             lines.extend(name.starts_with("smtp:").then(|| "  timeout tunnel 15m".into()));
-            lines.push(format!("  server {WAITING_ROOM} unix@/{WAITING_ROOM} backup"));
+            lines.push(format!("  server {WAITING_ROOM} 127.0.0.1:1 backup"));
             let line = |(at, weight): (&SocketAddr, &u32)| {
                 format!("  server {} {}", server_name(*at), server(*at, *weight, pool))
             };

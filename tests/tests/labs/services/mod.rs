@@ -20,6 +20,10 @@ struct Site {
 impl Site {
     /// `None`: labs cannot run, or one of these programs is missing.
     fn new(nodes: u32, programs: &[&str]) -> Option<Site> {
+        Site::with(nodes, programs, "queue.kill_wait=2s")
+    }
+
+    fn with(nodes: u32, programs: &[&str], setting: &str) -> Option<Site> {
         let has = |name: &&&str| {
             ["/usr/bin", "/usr/sbin"].iter().any(|folder| std::path::Path::new(folder).join(name).exists())
         };
@@ -27,8 +31,8 @@ impl Site {
             skips::skip_this(&format!("{missing} is not installed"));
             return None;
         }
-        let lab = systest::can_run_labs()
-            .then(|| Lab::still(nodes, &["--shared", "/data", "--set", "queue.kill_wait=2s"]))?;
+        let lab =
+            systest::can_run_labs().then(|| Lab::still(nodes, &["--shared", "/data", "--set", setting]))?;
         lab.put("app.py", include_str!("../../../programs/services/app.py"));
         lab.put("beat.py", include_str!("../../../programs/services/beat.py"));
         lab.put("client.py", include_str!("../../../programs/services/client.py"));

@@ -1,6 +1,6 @@
 //! Requests find their copies.
 
-use super::{APP, Site};
+use super::{APP, Site, is_healthy, text};
 
 #[test]
 fn requests_go_by_port_host_and_path() {
@@ -56,6 +56,48 @@ fn requests_go_by_port_host_and_path() {
 
 #[test]
 #[ignore = "long"]
+fn requests_wait_for_an_only_copy_that_restarts_and_moves() {
+    let Some(site) = Site::new(3, &["curl", "haproxy", "wrk"]) else { return };
+    site.root("mosctl drain node1");
+    site.sh(&site.lab.user(), &format!("mosctl service start one -- {APP} && mosctl route add 8080 one"))
+        .ok();
+    let load = "until [ -e /data/enough ]; do wrk -t 1 -c 4 -d 2s --timeout 30s http://node1:8080/; touch /data/loaded; done";
+    let load = site.lab.start("node1", load);
+    site.lab.until("node1", "test -e /data/loaded");
+    site.root("mosctl service restart one");
+    let copy = site.copies("one").remove(0);
+    let before = site.ask(&copy);
+    site.lab.verb("restart", &["--daemon", "node1"]).ok();
+    site.copies("one");
+    site.root(&format!("mosctl evacuate {}", text(&copy, "node")));
+    let moved = site.copies_when("one", |now| is_healthy(&now[0]) && now[0]["node"] != copy["node"]);
+    assert_eq!(site.ask(&moved[0])[2], before[2]);
+    site.root("touch enough");
+    let said = load.end().ok();
+    assert!(said.contains("requests in") && !said.contains("errors") && !said.contains("Non-2xx"), "{said}");
+}
+
+#[test]
+#[ignore = "long"]
+fn an_address_of_ipv6_outlives_its_node() {
+    let Some(site) = Site::with(3, &["curl", "haproxy"], "job_addresses=[\"fd00:77::100/120\"]") else {
+        return;
+    };
+    for number in 1..=3 {
+        site.lab
+            .sh(&format!("node{number}"), &format!("ip address add fd00:77::{number}/64 dev eth0 nodad"))
+            .ok();
+    }
+    site.root(&format!("mosctl drain node1; mosctl service start web -n 2 -- {APP} && mosctl route add 8080 web --address fd00:77::100"));
+    let ask = "curl -gsSf -m 2 '[fd00:77::100]:8080'";
+    site.root(ask);
+    let holder = site.root("mosctl route list | grep -o 'node[23]'");
+    site.lab.verb("kill", &[holder.trim()]).ok();
+    site.lab.until("node1", ask);
+}
+
+#[test]
+#[ignore = "long"]
 fn no_request_of_real_clients_fails_through_a_rolling_reboot() {
     let Some(site) =
         Site::new(4, &["curl", "haproxy", "wrk", "swaks", "psql", "nginx", "aiosmtpd", "openssl"])
@@ -85,7 +127,7 @@ fn no_request_of_real_clients_fails_through_a_rolling_reboot() {
     let clients = site.lab.start("node4", &format!("{hosts}; cd /data; bash clients.sh {ip}"));
     site.lab.until("node4", "test -s /data/wrk-http");
     for node in ["node1", "node2", "node3"] {
-        site.lab.sh("node4", &format!("mosctl evacuate {node}")).ok();
+        print!("{}", site.lab.sh("node4", &format!("mosctl evacuate {node}")).ok());
         site.lab.verb("restart", &[node]).ok();
         site.lab.until("node4", &format!("mosctl undrain {node} && curl -sf {node}:8080"));
         ["web", "secure", "nginx", "mail", "db"].into_iter().for_each(|name| drop(site.copies(name)));
@@ -98,5 +140,7 @@ fn no_request_of_real_clients_fails_through_a_rolling_reboot() {
         site.root("psql -h node1 -p 5433 -U postgres -Atc 'select count(*) from calls'"),
         site.root("wc -l <psql")
     );
-    println!("{}", site.root("wc -l wrk-* curl-* swaks psql; mosctl service list"));
+    let copies = ["web", "secure", "nginx", "mail"].map(|name| site.copies(name)).concat();
+    assert!(copies.iter().all(|copy| copy["restarts"] == 0), "some have not moved: {copies:?}");
+    println!("{}", site.root("wc -l wrk-* curl-* swaks psql"));
 }
