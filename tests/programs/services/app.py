@@ -1,4 +1,5 @@
-"""A web application on $PORT, with TLS if it is given a certificate. Each answer names its service, its copy and its start, and counts."""
+"""A web application on $PORT, with TLS if it is given a certificate.
+Each answer names its service, its copy and its start, and counts."""
 
 import http.server
 import os

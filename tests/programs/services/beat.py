@@ -1,4 +1,4 @@
-"""Listens on $PORT, and appends its start's name to the file `beats` all the time. Two starts at one time would take turns there."""
+"""Listens on $PORT, and appends its start's name to the file `beats` all the time. Two at one time would take turns there."""
 
 import os
 import secrets

@@ -9,11 +9,11 @@ fn services_routes_and_flows_are_shown() {
     }
     let Some((lab, mut browser)) = lab_with_page(1) else { return };
     lab.put("app.py", include_str!("../../../programs/services/app.py"));
-    lab.put("client.py", include_str!("../../../programs/services/client.py"));
+    lab.put("asker.py", include_str!("../../../programs/services/asker.py"));
     lab.sh("node1", "cd /srv; mosctl service start web -- python3 -S app.py && mosctl route add 8080 web")
         .ok();
     lab.sh("node1", "mosctl route add 8080 web --path '/<img/src=x>'").ok();
-    let _client = lab.start("node1", "cd /srv; exec python3 -S client.py node1:8080");
+    let _client = lab.start("node1", "cd /srv; exec python3 -S asker.py node1:8080");
     browser.window(1280, 1200, "light");
     log_in(&lab, &mut browser);
     browser.until_text("#copies", "webroot1 of 1healthynode1");

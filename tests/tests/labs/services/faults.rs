@@ -22,7 +22,7 @@ fn a_copy_goes_on_from_its_checkpoint_when_its_node_dies() {
     let copy = site.copies("web").remove(0);
     let before = site.ask(&copy);
     // The checkpoints are taken while a client is connected, and the log grows behind the last one.
-    let client = site.lab.start("node1", "cd /data; exec python3 -S client.py node1:8080");
+    let client = site.lab.start("node1", "cd /data; exec python3 -S asker.py node1:8080");
     for _ in 0..2 {
         site.root("touch mark");
         site.lab.until("node1", "find /data/.mos-checkpoints/web-1/image -type f -newer /data/mark | grep .");
@@ -48,7 +48,7 @@ fn a_copy_takes_its_address_and_its_clients_along() {
     let copy = site.copies("web").remove(0);
     let before = site.ask(&copy);
     let mut client =
-        site.lab.start("node1", &format!("cd /data; exec python3 -S client.py {}200", site.network));
+        site.lab.start("node1", &format!("cd /data; exec python3 -S asker.py {}200", site.network));
     site.lab.until("node1", "mosctl flows --cluster | grep 'web.* http '");
     site.root(&format!("mosctl evacuate {}", text(&copy, "node")));
     let moved = site.copies_when("web", |now| is_healthy(&now[0]) && now[0]["node"] != copy["node"]);

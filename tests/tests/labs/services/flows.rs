@@ -19,10 +19,10 @@ fn flows_and_packets_are_those_of_ones_own_jobs_at_home_and_away() {
     let _own = lab.start_as(&user, "node1", &format!("cd /data; PORT=6379 exec mosrun -J own {APP}"));
     let _other = lab.start("node1", &format!("cd /data; PORT=8002 exec mosrun -J other {APP}"));
     lab.until("node1", "ss -Hltn | grep -c ':6379\\|:8002' | grep 2");
-    let _foreign = lab.start("node2", "cd /srv; exec python3 -S /data/client.py node1:8002");
+    let _foreign = lab.start("node2", "cd /srv; exec python3 -S /data/asker.py node1:8002");
     for place in ["node1", "node2"] {
         site.root(&format!("rm -f quiet silent; migrate job:own {place}"));
-        let _client = lab.start("node2", "cd /data; exec python3 -S client.py node1:6379");
+        let _client = lab.start("node2", "cd /data; exec python3 -S asker.py node1:6379");
         let is_seen = |all: &Vec<Value>| {
             all.len() == 1 && all[0]["protocol"] == "http" && all[0]["sent_bytes_per_sec"] != 0
         };
@@ -45,7 +45,7 @@ fn flows_and_packets_are_those_of_ones_own_jobs_at_home_and_away() {
             (flows(&site, &user).remove(0), site.root("ss -Htin state established sport = 6379"));
         assert!(told.contains(&format!("bytes_sent:{} ", flow["sent_bytes"])), "{flow} {told}");
         assert!(told.contains(&format!("bytes_received:{} ", flow["received_bytes"])), "{flow} {told}");
-        lab.sh("node2", "pkill -f '^python3 -S client.py'").ok();
+        lab.sh("node2", "pkill -f '^python3 -S asker.py'").ok();
     }
     assert!(flows(&site, "root").iter().any(|flow| flow["job"] == "other"));
     assert!(site.root("mosctl flows --nodes").contains("node2  node1"));

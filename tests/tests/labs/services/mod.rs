@@ -35,7 +35,7 @@ impl Site {
             systest::can_run_labs().then(|| Lab::still(nodes, &["--shared", "/data", "--set", setting]))?;
         lab.put("app.py", include_str!("../../../programs/services/app.py"));
         lab.put("beat.py", include_str!("../../../programs/services/beat.py"));
-        lab.put("client.py", include_str!("../../../programs/services/client.py"));
+        lab.put("asker.py", include_str!("../../../programs/services/asker.py"));
         lab.put("clients.sh", include_str!("../../../programs/services/clients.sh"));
         lab.put("nginx.sh", include_str!("../../../programs/services/nginx.sh"));
         let own = lab.sh("node1", "cp /srv/*.py /srv/*.sh /data && chmod 777 /data && hostname -I").ok();

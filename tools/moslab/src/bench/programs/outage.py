@@ -1,4 +1,5 @@
-"""Begins a request to each HOST:PORT of its arguments every 20 ms, until its input ends. Prints for each for how long requests have failed, s."""
+"""Begins a request to each HOST:PORT of its arguments every 20 ms, until its input ends.
+Prints for each for how long requests have failed, s."""
 
 import http.client
 import json
