@@ -21,6 +21,9 @@ pub type Stream = Box<dyn Duplex>;
 pub trait Duplex: AsyncRead + AsyncWrite + Unpin + Send {}
 impl<T: AsyncRead + AsyncWrite + Unpin + Send> Duplex for T {}
 
+/// The beginning of the reason why a run gets no other home, if all nodes are closed or full.
+pub const NO_OTHER_NODE: &str = "no other node on which it may run";
+
 /// Names one start of a task. Later starts have larger ones.
 pub type Serial = u64;
 

@@ -156,8 +156,8 @@ async fn ask_peer(
     loop {
         match timeout(limit, read_frame(&mut stream)).await? {
             Ok(told) => {
-                let is_last =
-                    matches!(told, Told::Links(_) | Told::Gap(_)) && matches!(question.1, Part::Flows(_));
+                // A capture that has begun goes on behind a gap.
+                let is_last = matches!(told, Told::Links(_) | Told::Gap(_)) && limit == LIMIT;
                 limit = if matches!(told, Told::Capturing(_)) { Duration::MAX } else { limit };
                 if out.send(told).await.is_err() || is_last {
                     return Ok(());

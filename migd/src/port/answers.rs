@@ -32,7 +32,7 @@ pub async fn answer(daemon: &Arc<Daemon>, from: &str, question: Question) -> Ans
             daemon.claims().release(ip, from);
             Answer::Ok
         }
-        Question::Lease(claim) => daemon.services().leases.answer(&claim),
+        Question::Lease(claim) => crate::services::leases::answer(daemon, &claim).await,
         Question::Undrain => drained(eviction::undrain(daemon).await),
     }
 }

@@ -6,7 +6,7 @@ use crate::cluster::protocol::Adoptee;
 use crate::moves::home_shepherds;
 use api::jobs::NewHome;
 use checkpoint::inspect::tree;
-use queue::{Departure, Listed, Runs};
+use queue::{Departure, Listed, NO_OTHER_NODE, Runs};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -20,6 +20,8 @@ const MOST_NODES: usize = 4;
 const WRITTEN_WITHIN: Duration = Duration::from_secs(30);
 /// How long the copy of a service may wait for its turn to start elsewhere.
 const REPLACED_WITHIN: Duration = Duration::from_mins(2);
+/// How long the server may take to hear that a node is open again, as in a rolling reboot.
+const HEARD_WITHIN: Duration = Duration::from_millis(2500);
 const LOOK_EVERY: Duration = Duration::from_millis(20);
 
 /// Gives all jobs of this drained node's launcher other homes. Returns those that have got one, and the others with the reasons.
@@ -28,6 +30,7 @@ pub async fn evacuate(daemon: &Arc<Daemon>) -> (Vec<NewHome>, Vec<(String, Strin
     let (mut moved, mut lost, mut tried, mut refused) =
         (Vec::new(), Vec::new(), BTreeSet::new(), BTreeMap::new());
     let (mut under_way, mut busy_at) = (JoinSet::new(), Instant::now());
+    let heard = busy_at + HEARD_WITHIN;
     let label = |run: &Listed| format!("{} of the queue", run.task);
     loop {
         let listed = match runs.list().await {
@@ -39,7 +42,8 @@ pub async fn evacuate(daemon: &Arc<Daemon>) -> (Vec<NewHome>, Vec<(String, Strin
         let fresh = listed.iter().filter(|run| !run.has_ended && tried.insert(run.serial));
         for run in fresh.take(AT_ONCE - under_way.len()) {
             let (daemon, runs, serial, job) = (Arc::clone(daemon), runs.clone(), run.serial, label(run));
-            under_way.spawn(async move { (serial, job, leave_or_replace(&daemon, &runs, serial).await) });
+            under_way
+                .spawn(async move { (serial, job, leave_or_replace(&daemon, &runs, serial, heard).await) });
         }
         if let Some(done) = under_way.join_next().await {
             match done {
@@ -83,13 +87,21 @@ pub async fn rebalance(daemon: &Arc<Daemon>, serial: u64) {
     }
 }
 
-/// Like [`leave`]. The copy of a service that cannot move is ended, and starts elsewhere.
+/// Like [`leave`], but it waits for an open node until `heard`. The copy of a service that cannot move is ended, and starts elsewhere.
 async fn leave_or_replace(
     daemon: &Arc<Daemon>,
     runs: &Runs,
     serial: u64,
+    heard: Instant,
 ) -> Result<(String, Option<f64>), Failure> {
-    let outcome = leave(daemon, runs, serial).await;
+    let outcome = loop {
+        match leave(daemon, runs, serial).await {
+            Err(Failure::Tied(why)) if why.starts_with(NO_OTHER_NODE) && Instant::now() < heard => {
+                tokio::time::sleep(5 * LOOK_EVERY).await
+            }
+            outcome => break outcome,
+        }
+    };
     if let Err(Failure::Tied(why) | Failure::Refused(why)) = &outcome {
         tracing::info!(why, "a job of the queue cannot move");
         let _ = tokio::time::timeout(REPLACED_WITHIN, runs.replace(serial)).await;

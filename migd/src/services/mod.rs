@@ -27,7 +27,7 @@ const TABLE_FILE: &str = "routes.json";
 pub struct Services {
     pub table: watch::Sender<Table>,
     pub state: watch::Sender<ProxyState>,
-    pub leases: leases::Leases,
+    leases: leases::Leases,
     holders: floating::Holders,
     /// Has the proxy close each client's connection after its next answer.
     shed_clients: Notify,

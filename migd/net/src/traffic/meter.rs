@@ -16,7 +16,7 @@ const PAUSE: Duration = Duration::from_millis(10);
 /// The age up to which a sample serves for a rate, and up to which a protocol is remembered.
 const FRESH: Duration = Duration::from_secs(20);
 const KEPT: Duration = Duration::from_mins(10);
-/// In so many windows the packets of a flow are read at most, and so many bytes of each.
+/// A flow is given up when its bytes have told nothing in so many windows. So many bytes of each packet are read.
 const TRIES: u8 = 4;
 const BYTES_READ: u32 = 512;
 
@@ -93,18 +93,21 @@ impl Meter {
     ) -> io::Result<(Vec<Flow>, Vec<Link>)> {
         let (mut all, (own, namespace)) = (namespaces(subjects), Namespace::open("self")?);
         all.entry(own).or_insert(namespace);
-        let (begun, mut sockets) = (Instant::now(), list(&all, own, nodes)?);
+        let (begun, first) = (Instant::now(), list(&all, own, nodes)?);
         let is_known =
-            |socket: &Socket| self.samples.get(&socket.key).is_some_and(|sample| begun - sample.at < FRESH);
-        let has_rates = 2 * sockets.iter().filter(|socket| is_known(socket)).count() > sockets.len();
-        let unknown = self.unknown(&sockets);
-        let mut at = begun;
+            |socket: &&Socket| self.samples.get(&socket.key).is_some_and(|sample| begun - sample.at < FRESH);
+        let has_rates = 2 * first.iter().filter(is_known).count() > first.len();
+        let (unknown, mut second) = (self.unknown(&first), None);
         if !has_rates || !unknown.is_empty() {
-            self.sample(&sockets, begun);
-            self.read_packets(&all, unknown, begun + WINDOW)?;
+            let mut reading = Reading::open(&all, unknown)?;
+            let opened = Instant::now();
+            self.sample(&first, begun);
+            self.read_packets(&mut reading, begun + WINDOW);
             std::thread::sleep(WINDOW.saturating_sub(begun.elapsed()));
-            (at, sockets) = (Instant::now(), list(&all, own, nodes)?);
+            second = Some((Instant::now(), list(&all, own, nodes)?));
+            self.read_packets(&mut reading, opened + WINDOW);
         }
+        let (at, sockets) = second.unwrap_or((begun, first));
         self.sample(&sockets, at);
         let (mut flows, mut links) = (Vec::with_capacity(sockets.len()), BTreeMap::<usize, Link>::new());
         for socket in &sockets {
@@ -181,38 +184,53 @@ impl Meter {
         }
     }
 
-    /// Reads packets until all of these flows have a protocol, or the time is over.
-    fn read_packets(
-        &mut self,
-        all: &BTreeMap<u64, Namespace>,
-        mut unknown: HashMap<(u64, Ends), &Socket>,
-        until: Instant,
-    ) -> io::Result<()> {
-        let (mut taps, mut servers) = (BTreeMap::new(), HashSet::new());
-        for socket in unknown.values() {
-            self.samples.entry(socket.key).and_modify(|sample| sample.tries += 1);
-            servers.insert(socket.server());
-            if let std::collections::btree_map::Entry::Vacant(place) = taps.entry(socket.key.0) {
-                place.insert(all[&socket.key.0].within(|| Tap::open(BYTES_READ, 1 << 20))?);
-            }
-        }
-        // However long the list has taken, the taps get most of a window.
-        let until = until.max(Instant::now() + WINDOW * 5 / 6);
-        while !servers.is_empty() && Instant::now() < until {
-            std::thread::sleep(PAUSE);
-            for (id, tap) in &mut taps {
+    /// Reads packets until each server has shown its protocol, or the time is over.
+    fn read_packets(&mut self, Reading { taps, unknown, servers, heard }: &mut Reading<'_>, until: Instant) {
+        while !taps.is_empty() {
+            std::thread::sleep(PAUSE.min(until.saturating_duration_since(Instant::now())));
+            for (id, tap) in &mut *taps {
                 tap.drain(2000, |packet| {
-                    let Some(protocol) = protocols::of(packet.payload) else { return };
-                    for socket in
-                        packet.ends.into_iter().flatten().filter_map(|ends| unknown.remove(&(*id, ends)))
-                    {
-                        self.samples.entry(socket.key).and_modify(|sample| sample.protocol = Some(protocol));
-                        self.servers.insert(socket.server(), (protocol, until - WINDOW));
-                        servers.remove(&socket.server());
+                    let protocol = protocols::of(packet.payload);
+                    for ends in packet.ends.into_iter().flatten().filter(|_| !packet.payload.is_empty()) {
+                        let Some(socket) = unknown.get(&(*id, ends)) else { continue };
+                        let Some(sample) = self.samples.get_mut(&socket.key) else { continue };
+                        sample.tries += u8::from(heard.insert(socket.key));
+                        sample.protocol = sample.protocol.or(protocol);
+                        if let Some(protocol) = protocol {
+                            self.servers.insert(socket.server(), (protocol, Instant::now()));
+                            servers.remove(&socket.server());
+                        }
                     }
                 });
             }
+            taps.retain(|_, _| !servers.is_empty());
+            if Instant::now() >= until {
+                return;
+            }
         }
-        Ok(())
+    }
+}
+
+/// The search for the protocols of some flows.
+struct Reading<'a> {
+    /// By namespace.
+    taps: BTreeMap<u64, Tap>,
+    /// The flows, by namespace and ends, and their servers.
+    unknown: HashMap<(u64, Ends), &'a Socket>,
+    servers: HashSet<(u64, SocketAddr)>,
+    /// The flows of which some bytes were read.
+    heard: HashSet<(u64, u64)>,
+}
+
+impl<'a> Reading<'a> {
+    fn open(
+        all: &BTreeMap<u64, Namespace>,
+        unknown: HashMap<(u64, Ends), &'a Socket>,
+    ) -> io::Result<Reading<'a>> {
+        let servers: HashSet<_> = HashSet::from_iter(unknown.values().map(|socket| socket.server()));
+        let wanted = all.iter().filter(|(id, _)| servers.iter().any(|(own, _)| own == *id));
+        let taps =
+            wanted.map(|(id, namespace)| Ok((*id, namespace.within(|| Tap::open(BYTES_READ, 1 << 20))?)));
+        Ok(Reading { taps: taps.collect::<io::Result<_>>()?, unknown, servers, heard: HashSet::new() })
     }
 }

@@ -26,9 +26,9 @@ pub fn of(payload: &[u8]) -> Option<&'static str> {
         _ if begins(&["220 ", "220-"]) && has(b"SMTP") => "smtp",
         _ if behind_count(payload, b'*').and_then(|rest| behind_count(rest, b'$')).is_some() => "redis",
         // The header of a record: its type, a version, and a length of 18 KiB at most.
-        [0x14..=0x17, 3, 1..=3, ..=0x48, _, _, ..] => "tls",
+        [0x14..=0x17, 3, 1..=3, 0..=0x48, _, _, ..] => "tls",
         // The first message, the request for TLS, and the server's message that it is ready.
-        [0, 0, _, _, 0, 3, 0, ..=2, ..]
+        [0, 0, _, _, 0, 3, 0, 0..=2, ..]
         | [0, 0, 0, 8, 4, 0xd2, 0x16, 0x2f]
         | [.., b'Z', 0, 0, 0, 5, b'I' | b'T' | b'E'] => "postgresql",
         _ => return None,

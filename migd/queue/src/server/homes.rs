@@ -6,7 +6,7 @@
 use super::Server;
 use super::disk::Then;
 use super::runs::Run;
-use crate::link::{Cause, End, Held, Order, Part, RunOrder, Serial};
+use crate::link::{Cause, End, Held, NO_OTHER_NODE, Order, Part, RunOrder, Serial};
 use loadsched::queue::{Amount, Share};
 use queue_api::{Exit, Sum};
 
@@ -37,7 +37,7 @@ impl Server {
         let home = run.parts[0].0;
         self.refresh_allowed(run.job);
         match self.choose_home(&self.runs[&serial], refusers) {
-            Err(why) => self.nodes[home].send(Order::Run(serial, RunOrder::Rehome(Err(why.into())))),
+            Err(why) => self.nodes[home].send(Order::Run(serial, RunOrder::Rehome(Err(why)))),
             Ok(node) => {
                 self.next_serial += 1;
                 let (next, name) = (self.next_serial, self.nodes[node].name.clone());
@@ -50,10 +50,10 @@ impl Server {
     }
 
     /// The node whose CPUs would be least reserved with the run. They may all be reserved already: a slow job is better than none.
-    pub(super) fn choose_home(&self, run: &Run, refusers: &[String]) -> Result<usize, &'static str> {
+    pub(super) fn choose_home(&self, run: &Run, refusers: &[String]) -> Result<usize, String> {
         let job = self.jobs.get(run.job).ok_or("it has ended")?;
         let ([share], resources) = (&run.shares[..], &job.record.spec.resources) else {
-            return Err("it runs on several nodes");
+            return Err("it runs on several nodes".into());
         };
         let ties = [
             (job.record.is_allocation, "it runs in the foreground"),
@@ -64,7 +64,7 @@ impl Server {
         if job.record.copy.is_some() {
             return self
                 .home_for_copy(run, refusers)
-                .ok_or("no other node on which it may run has room for it");
+                .ok_or_else(|| format!("{NO_OTHER_NODE} has room for it"));
         }
         let (nodes, mut held) = (self.nodes.view(), self.reserved());
         held[share.node] -= share.amount;
@@ -85,7 +85,7 @@ impl Server {
         let load =
             |at: &usize| f64::from(held[*at].cpus + share.amount.cpus) / f64::from(nodes[*at].total.cpus);
         let best = (0..nodes.len()).filter(takes_it).min_by(|one, other| load(one).total_cmp(&load(other)));
-        best.ok_or("no other node on which it may run is open and has the memory for it")
+        best.ok_or_else(|| format!("{NO_OTHER_NODE} is open and has the memory for it"))
     }
 
     /// Tells both launchers of the next home, which is on disk now.

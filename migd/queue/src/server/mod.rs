@@ -291,7 +291,8 @@ impl Server {
                 self.give_up(node);
             }
         }
-        if is_majority {
+        // Half of the nodes are enough for that, so that a cluster of two keeps its services.
+        if is_majority || 2 * names.len() >= self.nodes.len() {
             self.lose_copies(names);
         }
         self.jobs.begin(self.now_ms);

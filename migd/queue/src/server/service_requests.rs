@@ -127,7 +127,12 @@ impl Server {
                 format!("the queue {} limits the time of its jobs, and a service runs for ever", job.queue());
             return Err(refused(why, "name another queue with -q"));
         }
-        job.spec.resources.time_secs = None;
+        let resources = &mut job.spec.resources;
+        resources.time_secs = None;
+        if let Some(Memory::PerCpu(bytes)) = resources.memory {
+            // A copy may reserve no CPU.
+            resources.memory = Some(Memory::PerNode(bytes.saturating_mul(spec.cpus.max(1).into())));
+        }
         let is_shared =
             |folder: &queue_api::Text| self.is_shared(&Launch { stdout: folder.clone(), ..launch.clone() });
         if spec.checkpoints.as_ref().is_some_and(|(_, folder)| job.is_shared && !is_shared(folder)) {

@@ -22,12 +22,11 @@ fn services_routes_and_flows_are_shown() {
     browser.screenshot("network");
     browser.window(360, 700, "dark");
     assert_eq!(browser.value("document.documentElement.scrollWidth"), 360);
-    let metrics = lab.sh("node1", &format!("curl -sSf http://{ADDRESS}/metrics")).ok();
     for wanted in [
         "migd_service_copies_healthy{service=\"web\"} 1",
         "migd_flows{protocol=\"http\"}",
         "migd_route_requests_total{service=\"web\"}",
     ] {
-        assert!(metrics.contains(wanted), "{wanted} is missing:\n{metrics}");
+        lab.until("node1", &format!("curl -sSf http://{ADDRESS}/metrics | grep -F '{wanted}'"));
     }
 }

@@ -23,9 +23,13 @@ fn a_copy_goes_on_from_its_checkpoint_when_its_node_dies() {
     let before = site.ask(&copy);
     // The checkpoints are taken while a client is connected, and the log grows behind the last one.
     let client = site.lab.start("node1", "cd /data; exec python3 -S asker.py node1:8080");
-    for _ in 0..2 {
+    systest::lab::wait_until("the client", || {
+        site.ask(&copy)[3].parse::<u32>().is_ok_and(|count| count > 100)
+    });
+    // Each checkpoint writes this file at its beginning and at its end.
+    for _ in 0..4 {
         site.root("touch mark");
-        site.lab.until("node1", "find /data/.mos-checkpoints/web-1/image -type f -newer /data/mark | grep .");
+        site.lab.until("node1", "find /data/.mos-checkpoints/web-1/said -newer /data/mark | grep .");
     }
     let mut client = client;
     assert!(client.runs());
@@ -34,10 +38,32 @@ fn a_copy_goes_on_from_its_checkpoint_when_its_node_dies() {
     let again = site.copies_when("web", |now| is_healthy(&now[0]) && now[0]["node"] != copy["node"]);
     let after = site.ask(&again[0]);
     assert!(
-        after[2] == before[2] && after[3].parse::<u32>().expect("a count") > 2,
+        after[2] == before[2] && after[3].parse::<u32>().expect("a count") > 100,
         "{after:?} {}",
         site.root("cat web-1.log")
     );
+}
+
+#[test]
+#[ignore = "long"]
+fn the_first_of_two_nodes_takes_all_copies_with_the_memory_that_they_need() {
+    let Some(site) = Site::new(2, &[]) else { return };
+    let grows = "python3 -S -c 'import time; ballast = b\"x\" * (300 << 20); time.sleep(600)'";
+    start_away(
+        &site,
+        &format!(
+            "mosctl service start one --check none -- {grows} && mosctl service start two -n 2 -- {APP}"
+        ),
+    );
+    let reserved =
+        || site.lab.json("node1", "mosmon --queue --json")["overview"]["nodes"][1]["memory"][0].as_u64();
+    systest::lab::wait_until("more memory", || reserved() > Some(400 << 20));
+    site.lab.verb("kill", &["node2"]).ok();
+    for name in ["one", "two"] {
+        let copies =
+            site.copies_when(name, |all| all.iter().all(|copy| is_healthy(copy) && copy["node"] == "node1"));
+        assert!(copies.iter().all(|copy| copy["restarts"].as_u64() <= Some(1)), "{copies:?}");
+    }
 }
 
 #[test]
