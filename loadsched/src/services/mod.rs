@@ -18,7 +18,7 @@ pub struct Site {
     pub has_room: bool,
     /// The service's copies there.
     pub copies: u32,
-    /// Those among them that are healthy.
+    /// The healthy copies among these.
     pub healthy: u32,
     /// The copies of all services there.
     pub all_copies: u32,

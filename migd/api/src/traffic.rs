@@ -19,7 +19,7 @@ pub fn socket_beside(daemons: &Path) -> PathBuf {
 pub enum Ask {
     /// Asks for the flows of the jobs that have their homes on this node, or on any.
     Flows {
-        /// Those of all homes.
+        /// The flows of all homes are wanted.
         of_cluster: bool,
     },
     /// Asks all nodes for the packets of the job of this name or number, until the client hangs up.
@@ -63,7 +63,7 @@ pub struct Flow {
     pub peer: SocketAddr,
     /// The job has accepted the connection.
     pub is_incoming: bool,
-    /// What its bytes have shown, such as `http`, `tls` or `redis`. Otherwise `tcp`.
+    /// The protocol that its bytes have shown, such as `http`, `tls` or `redis`. Otherwise `tcp`.
     pub protocol: String,
     /// The bytes that the job has sent, with those that were sent again.
     pub sent_bytes: u64,

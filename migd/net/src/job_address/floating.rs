@@ -74,7 +74,7 @@ impl Floating {
 
 impl Drop for Floating {
     fn drop(&mut self) {
-        // It may have run out.
+        // The address may have run out.
         let _ = self.node.change(Message::DelAddress(self.address.clone()));
     }
 }

@@ -20,7 +20,7 @@ const KEPT: Duration = Duration::from_mins(10);
 const TRIES: u8 = 4;
 const BYTES_READ: u32 = 512;
 
-/// What earlier looks have found.
+/// The samples and protocols that earlier looks have found.
 #[derive(Default)]
 pub struct Meter {
     /// By namespace and cookie.

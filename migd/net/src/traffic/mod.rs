@@ -81,7 +81,7 @@ fn namespaces(subjects: &[Subject]) -> BTreeMap<u64, Namespace> {
     let mut all = BTreeMap::new();
     for (at, subject) in subjects.iter().enumerate() {
         for tid in subject.pids.iter().map(|pid| linux::proc::live_tid(*pid)) {
-            // It may have ended.
+            // The process may have ended.
             let (Ok((id, new)), Ok(sockets)) = (Namespace::open(&tid.to_string()), sockets_of(tid)) else {
                 continue;
             };

@@ -17,7 +17,7 @@ pub const MAX_ROUTES: usize = 1000;
 /// The most bytes of a route's path, and of the path of a check.
 const MAX_PATH: usize = 500;
 
-/// What a user wants of a service.
+/// A user's wishes for a service.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct ServiceSpec {
@@ -60,7 +60,7 @@ pub enum Check {
     Http(String),
     /// This command of the shell ends with status 0.
     Command(Text),
-    /// It runs.
+    /// The copy runs.
     None,
 }
 
