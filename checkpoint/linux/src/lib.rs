@@ -6,6 +6,7 @@ pub mod bpf;
 pub mod control_groups;
 mod descriptors;
 mod files;
+pub mod gpus;
 mod memory;
 pub mod namespaces;
 mod network;

@@ -7,6 +7,7 @@
 //! Other threads, and all threads on other kernels, are read from `/proc`.
 
 mod btf;
+pub(crate) mod devices;
 pub mod files;
 pub mod interrupted;
 pub mod mappings;

@@ -17,7 +17,7 @@ const REGISTERS: u8 = 8;
 const PID: u8 = 9;
 /// Points to the end of the frame. The stack lies below it.
 pub const FRAME: u8 = 10;
-const LOAD: u8 = 0x61;
+pub const LOAD: u8 = 0x61;
 pub const LOAD_DOUBLE: u8 = 0x79;
 pub const STORE_DOUBLE: u8 = 0x7b;
 const STORE_IMMEDIATE: u8 = 0x7a;
@@ -27,7 +27,7 @@ pub const ADD_IMMEDIATE: u8 = 0x07;
 const ADD_REGISTER: u8 = 0x0f;
 const SHIFT_LEFT: u8 = 0x67;
 const SHIFT_RIGHT: u8 = 0x77;
-const JUMP_IF_NOT: u8 = 0x55;
+pub const JUMP_IF_NOT: u8 = 0x55;
 pub const JUMP_IF_BELOW: u8 = 0xc5;
 const JUMP_IF_NO_MORE: u8 = 0xb5;
 pub const CALL: u8 = 0x85;

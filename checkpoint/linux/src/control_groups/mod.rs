@@ -1,10 +1,11 @@
 //! Finds the control groups of processes, in version 1 and 2 (cgroups(7)).
 
+pub mod devices;
 mod limits;
 
 pub use limits::{LimitedGroup, Limits};
 
-use std::os::fd::AsRawFd;
+use std::os::fd::AsFd;
 use std::path::{Path, PathBuf};
 
 /// This process' own control group in the hierarchy that has this controller. An empty name stands for the
@@ -83,7 +84,8 @@ pub fn uncount(pid: i32) -> std::io::Result<()> {
     own.map_or(Ok(()), |own| std::fs::write(own.join("cgroup.procs"), pid.to_string()))
 }
 
-/// Whether the groups of a process have rules for devices that this one's have not.
+/// Whether the groups of a process have rules for devices that this one's have not. A [`devices::DeviceFilter`] does not count:
+/// it belongs to the node, which gives a restored job a new one.
 pub fn restricts_devices(pid: i32) -> bool {
     let mounts = crate::proc::text("self", "mountinfo").unwrap_or_default();
     let rules = |pid: i32| {
@@ -98,15 +100,7 @@ pub fn restricts_devices(pid: i32) -> bool {
     theirs.0 != ours.0 || theirs.1 > ours.1
 }
 
-/// The number of BPF programs that judge the devices of a group of version 2. Only root is told.
-fn device_programs(group: &Path) -> Option<u32> {
-    /// `BPF_PROG_QUERY`, `BPF_CGROUP_DEVICE` and `BPF_F_QUERY_EFFECTIVE` (linux/bpf.h).
-    const QUERY: (i32, u32, u32) = (16, 6, 1);
-    let group = std::fs::File::open(group).ok()?;
-    // The `query` of `union bpf_attr`: the group, the hook, flags, and at index 6 the count.
-    let mut query = [0u32; 16];
-    query[..3].copy_from_slice(&[group.as_raw_fd() as u32, QUERY.1, QUERY.2]);
-    // SAFETY: the kernel reads and writes only `query`, which has the length that it is told and holds no pointer.
-    (unsafe { libc::syscall(libc::SYS_bpf, QUERY.0, query.as_mut_ptr(), size_of_val(&query)) } == 0)
-        .then_some(query[6])
+/// The number of others' BPF programs that judge the devices of a group of version 2. Only root is told.
+fn device_programs(group: &Path) -> Option<usize> {
+    crate::bpf::devices::foreign_programs(std::fs::File::open(group).ok()?.as_fd()).ok()
 }
