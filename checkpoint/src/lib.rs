@@ -1,7 +1,7 @@
 //! Freeze, read and rebuild Linux processes.
 //!
 //! Each module uses only those to its right:
-//! `cli`, `deputy`, `restore`, `series`, `live`, `dump`, `inspect`, `tracee`, `patches`, `image`.
+//! `cli`, `deputy`, `restore`, `series`, `live`, `gpu`, `dump`, `inspect`, `tracee`, `patches`, `image`.
 
 #![forbid(unsafe_code)]
 
@@ -10,6 +10,7 @@ pub mod cli;
 pub mod container;
 pub mod deputy;
 pub mod dump;
+pub mod gpu;
 pub mod holder;
 pub mod image;
 pub mod inspect;

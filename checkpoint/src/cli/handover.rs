@@ -6,6 +6,7 @@ use super::interrupt::{Held, Interrupt};
 use super::{FAILED, Failure, NOT_MIGRATABLE, away, dump, own_pids, programs, worker};
 use crate::dump::objects::{self, Object};
 use crate::dump::tree::{self, FrozenTree};
+use crate::gpu::Gpus;
 use crate::image::ProcessImage;
 use crate::image::stream::Compress;
 use crate::inspect::marks::{self, Change};
@@ -93,7 +94,10 @@ pub(super) fn thaw(pid: i32) -> Result<ExitCode, Failure> {
 }
 
 /// Does `work` on the root of the job that begins with a process, in the namespaces that a restore has given to it.
-fn beside_job(pid: i32, work: impl FnOnce(i32) -> Result<ExitCode, Failure>) -> Result<ExitCode, Failure> {
+pub(super) fn beside_job(
+    pid: i32,
+    work: impl FnOnce(i32) -> Result<ExitCode, Failure>,
+) -> Result<ExitCode, Failure> {
     let pid = own_pids::restored_by(pid);
     match own_pids::Namespaces::of(pid) {
         Some(namespaces) => namespaces.enter(work).map(ExitCode::from),
@@ -132,6 +136,8 @@ pub trait OwnAddress {
 pub struct Departing {
     /// The processes.
     pub tree: FrozenTree,
+    /// Their GPUs, which have been taken from them.
+    pub gpus: Gpus,
     /// Their states, which still lack the guard pages.
     pub images: Vec<ProcessImage>,
     /// The texts of their `maps` from before they got stubs, by their PIDs.
@@ -146,9 +152,10 @@ type Contents = (Vec<ProcessImage>, Vec<Object>, Vec<(i32, Vec<u8>)>);
 
 impl Departing {
     /// Freezes a process and its descendants. `shared`: the folders that all machines have. `scratch`: the files that go along.
-    /// `port`: see [`inspect::ties::of`].
+    /// `port`: see [`inspect::ties::of`]. `gpus` must have reserved their memory.
     pub fn freeze(
         root: i32,
+        mut gpus: Gpus,
         shared: &[PathBuf],
         scratch: &[PathBuf],
         port: Option<u16>,
@@ -157,17 +164,20 @@ impl Departing {
         let mut tries = 0;
         loop {
             tries += 1;
-            let (since, mut tree) =
-                (Instant::now(), FrozenTree::freeze(root).map_err(|error| error.to_string())?);
-            let read = Departing::read(&mut tree, shared, scratch, port, address);
-            if !matches!(read, Ok(Ok(_))) {
-                address.resume();
-            }
-            match read.map_err(|error| error.to_string())? {
-                Ok((images, objects, maps)) => return Ok(Departing { tree, images, maps, since, objects }),
-                Err(blockers) if tries == TRIES => return Err(in_words(&blockers)),
-                Err(_) => drop(tree),
-            }
+            let (since, mut tree) = (Instant::now(), gpus.freeze(root).map_err(|error| error.to_string())?);
+            let refusal = match Departing::read(&mut tree, shared, scratch, port, address) {
+                Ok(Ok((mut images, objects, maps))) => {
+                    gpus.describe(&tree.pids(), &mut images);
+                    return Ok(Departing { tree, gpus, images, maps, since, objects });
+                }
+                Ok(Err(blockers)) => (tries == TRIES).then(|| in_words(&blockers)),
+                Err(error) => Some(error.to_string()),
+            };
+            address.resume();
+            gpus.give_back(&mut tree).map_err(|error| error.to_string())?;
+            drop(tree);
+            refusal.map_or(Ok(()), Err)?;
+            gpus.reserve().map_err(|error| error.to_string())?;
             std::thread::sleep(Duration::from_millis(5 * tries));
         }
     }
@@ -241,6 +251,7 @@ impl Departing {
 
     /// Ends the processes. `meanwhile` is done while the kernel frees their memory.
     pub fn end(mut self, meanwhile: impl FnOnce()) {
+        self.gpus.abandon();
         // Children come first, so that the daemon finds the rest below the root if this program is killed.
         self.tree.pids().into_iter().rev().for_each(|pid| _ = linux::wait::kill(pid, libc::SIGKILL));
         meanwhile();

@@ -4,6 +4,7 @@ use super::away::Away;
 use super::place;
 use super::view::{FileView, ImageView, LiveView, MappingView, Totals};
 use super::{FAILED, Failure, Location, USAGE, bytes, json, line};
+use crate::gpu::{Gpus, trailer};
 use crate::image::ProcessImage;
 use crate::image::stream::{Item, StreamError, StreamReader};
 use crate::inspect::{self, Blocker, Rules};
@@ -66,6 +67,13 @@ fn read(input: Box<dyn std::io::Read>) -> Result<(Vec<ProcessImage>, Totals), St
             Item::End => break,
         }
     }
+    for record in images.iter().filter_map(|image| image.supplement.gpu.as_deref()) {
+        trailer::read(record, &mut stream, |_, bytes| {
+            totals.frames += 1;
+            totals.data_bytes += bytes.len() as u64;
+            Ok::<(), StreamError>(())
+        })?;
+    }
     totals.memory_bytes = totals.data_bytes + totals.zero_bytes + totals.shared_bytes;
     Ok((images, totals))
 }
@@ -88,6 +96,15 @@ fn show_image(view: &ImageView) {
         bytes(t.data_bytes),
         bytes(t.zero_bytes)
     ));
+    for gpu in &view.gpus {
+        line(&format!(
+            "  GPU        {} on {} ({}), driver {}",
+            bytes(gpu.bytes),
+            gpu.model,
+            gpu.uuid,
+            gpu.driver
+        ));
+    }
     if let Some(size) = t.file_bytes {
         line(&format!("  image      {} in {} frames", bytes(size), t.frames));
     }
@@ -129,6 +146,10 @@ fn show_files(files: &[FileView]) {
 fn live(pid: i32, as_json: bool) -> Result<(), Failure> {
     let mut found =
         inspect::inspect(pid, Rules::Standalone).map_err(|error| super::dump::not_looked_at(pid, &error))?;
+    found.blockers.retain(|blocker| blocker.kind != inspect::GPU);
+    found.blockers.extend(
+        Gpus::check(&[pid]).err().map(|error| Blocker { kind: inspect::GPU, what: error.to_string() }),
+    );
     if let Some(away) = Away::of(pid) {
         let what = format!("{}: {}", away.why(pid), away.next(pid));
         found.blockers.insert(0, Blocker { kind: "node", what });

@@ -11,6 +11,7 @@ mod child;
 mod container;
 mod dump;
 mod files;
+mod gpu;
 pub mod handover;
 mod inspect;
 pub mod interrupt;
@@ -57,6 +58,15 @@ enum Verb {
     Verify(verify::VerifyArguments),
     /// List, check or remove the checkpoints of jobs (mosrun -A)
     Checkpoints(checkpoints::CheckpointsArguments),
+    /// Take the GPUs from a process and its descendants, or give them back
+    #[command(subcommand)]
+    Gpu(gpu::GpuVerb),
+    /// Call NVIDIA's driver (started by the other verbs)
+    #[command(name = crate::gpu::helper::VERB, hide = true)]
+    GpuHelper {
+        /// The process whose rights it takes
+        pid: i32,
+    },
     /// Give a job to another home (started by migd)
     #[command(hide = true)]
     HandOver {
@@ -93,6 +103,11 @@ pub fn main(carrier: &handover::Carrier) -> ExitCode {
         Verb::Inspect(arguments) => inspect::run(&arguments).map(|()| ExitCode::SUCCESS),
         Verb::Verify(arguments) => verify::run(&arguments).map(|()| ExitCode::SUCCESS),
         Verb::Checkpoints(arguments) => checkpoints::run(&arguments).map(|()| ExitCode::SUCCESS),
+        Verb::Gpu(verb) => gpu::run(&verb),
+        Verb::GpuHelper { pid } => {
+            crate::gpu::helper::run(pid);
+            Ok(ExitCode::SUCCESS)
+        }
         Verb::Hold { pid } => holder::run().map(|()| ExitCode::SUCCESS).map_err(|error| {
             let what = format!("the connections of process {pid} are not kept");
             Failure::new(FAILED, what, error, "migckpt dump --tcp-keep starts this program")

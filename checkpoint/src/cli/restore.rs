@@ -11,6 +11,7 @@ use super::{
     scratch,
 };
 use crate::dump::tree;
+use crate::gpu::GpuError;
 use crate::image::ProcessImage;
 use crate::image::stream::{StreamError, StreamReader};
 use crate::image::streams::Input;
@@ -419,6 +420,9 @@ fn failure(image: &ProcessImage, error: &RestoreError) -> Failure {
             "restore it on a CPU like the first, or risk that it dies of SIGILL here: --other-cpu",
         ),
         RestoreError::Unfit(_) => (NOT_MIGRATABLE, "restore it where what is named above is as it was"),
+        RestoreError::Gpu(error @ GpuError::Misfit(_)) => (NOT_MIGRATABLE, error.advice()),
+        RestoreError::Gpu(GpuError::Lost(..)) => (FAILED, "try again; nvidia-smi shows the state of the GPU"),
+        RestoreError::Gpu(error) => (FAILED, error.advice()),
         RestoreError::Stream(_) => (FAILED, "the image cannot be used; take another one"),
         RestoreError::File { source, .. } if source.kind() == std::io::ErrorKind::StorageFull => {
             (FAILED, "make room there, then try again")

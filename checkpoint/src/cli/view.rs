@@ -1,6 +1,7 @@
 //! The output of `migckpt inspect`, for people and as JSON. Bytes become text, and addresses become hexadecimal
 //! strings, because a JSON number holds 53 bits.
 
+use crate::image::gpu::DeviceImage;
 use crate::image::{Backing, FileKind, FilesImage, ProcessImage, Vma};
 use crate::inspect::Inventory;
 use serde::Serialize;
@@ -15,6 +16,30 @@ pub struct Totals {
     pub shared_bytes: u64,
     pub frames: u64,
     pub file_bytes: Option<u64>,
+}
+
+/// The memory of one process on one GPU.
+#[derive(Debug, Serialize)]
+pub struct GpuView {
+    pub pid: i32,
+    pub uuid: String,
+    pub model: String,
+    pub driver: String,
+    pub bytes: u64,
+}
+
+impl GpuView {
+    fn all_of(image: &ProcessImage) -> Vec<GpuView> {
+        let Some(record) = &image.supplement.gpu else { return Vec::new() };
+        let view = |DeviceImage { uuid, model, bytes }| GpuView {
+            pid: image.pid,
+            uuid,
+            model,
+            driver: record.driver.clone(),
+            bytes,
+        };
+        record.devices.iter().cloned().map(view).collect()
+    }
 }
 
 /// An image.
@@ -43,6 +68,8 @@ pub struct ImageView {
     pub threads: Vec<ThreadView>,
     pub files: Vec<FileView>,
     pub mappings: Vec<MappingView>,
+    /// The GPUs of all processes of the image.
+    pub gpus: Vec<GpuView>,
     /// The other processes of the image.
     pub descendants: Vec<MemberView>,
     pub totals: Totals,
@@ -124,6 +151,7 @@ impl ImageView {
         };
         let pending: usize = image.threads.iter().map(|thread| thread.pending.len()).sum();
         ImageView {
+            gpus: images.iter().flat_map(GpuView::all_of).collect(),
             pid: image.pid,
             pgid: image.pgid,
             sid: image.sid,

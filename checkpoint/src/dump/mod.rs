@@ -18,6 +18,7 @@ pub(crate) mod timers;
 pub mod tree;
 mod waits;
 
+pub(crate) use memory::loader::Loader;
 pub use memory::objects;
 pub use memory::pages::{Run, for_each_run};
 pub(crate) use memory::{parents, pkeys};

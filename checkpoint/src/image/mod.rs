@@ -10,6 +10,7 @@ pub mod codec;
 pub mod container;
 pub mod cpu;
 mod files;
+pub mod gpu;
 pub mod inherited;
 pub mod marks;
 mod memory;

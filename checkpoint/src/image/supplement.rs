@@ -64,6 +64,10 @@ pub struct SupplementImage {
     pub container: Option<Box<super::container::ContainerImage>>,
     /// The address that is their own, with its connections.
     pub own_address: Option<Box<super::own_address::OwnAddressImage>>,
+    // GPUs.
+    /// What the process had on GPUs, whose driver has copied that into the process' memory.
+    #[serde(with = "super::gpu::as_json")]
+    pub gpu: Option<Box<super::gpu::GpuImage>>,
 }
 
 /// The state of a terminal whose other side is not in the image.

@@ -46,6 +46,7 @@ fn for_image(kind: &str) -> &'static str {
                                 or with --tcp-close: they end, and it can connect anew"
         }
         "lock" => "try again when the program has released the lock",
+        super::GPU => "see what docs/gpus.md says about saving jobs",
         "tree" => "save the process that started them all, with --tree",
         "namespace" => "save a container by itself: name the PID of its first process",
         "container" => "see what docs/containers.md says about images",

@@ -36,10 +36,18 @@ const MANY_PROCESSES: usize = 24;
 /// Most looks at a family that keeps changing. The blockers of the last look count.
 const LOOKS: usize = 4;
 
+/// The kind of [`Blocker`] for a device file of NVIDIA's. [`crate::gpu`] can take these from a process.
+pub const GPU: &str = "gpu";
+
+/// Whether a path is that of a device file of NVIDIA's.
+pub fn is_gpu_file(path: &[u8]) -> bool {
+    path.starts_with(b"/dev/nvidia")
+}
+
 /// One reason why a process cannot be carried.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Blocker {
-    /// `fd`, `mapping`, `tree`, `namespace`, `kernel`, `identity`, `cpu`, `lock`, [`sockets::CONNECTION`].
+    /// `fd`, `mapping`, `tree`, `namespace`, `kernel`, `identity`, `cpu`, `lock`, [`sockets::CONNECTION`], [`GPU`].
     pub kind: &'static str,
     /// The reason in words, naming the thing.
     pub what: String,
@@ -378,7 +386,8 @@ pub fn shared_outside(pid: i32, family: &Family, vmas: &[Vma], files: &FilesImag
 fn file_blockers(files: &FilesImage, rules: Rules, blockers: &mut Vec<Blocker>) {
     for (fd, file) in files.numbered() {
         if let Some(why) = why_not_file(file, fd, rules) {
-            blockers.push(Blocker { kind: "fd", what: format!("fd {fd}: {why}") });
+            let kind = if rules == Rules::Standalone && is_gpu_file(&file.link) { GPU } else { "fd" };
+            blockers.push(Blocker { kind, what: format!("fd {fd}: {why}") });
         }
     }
 }

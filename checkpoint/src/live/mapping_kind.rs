@@ -10,6 +10,8 @@ pub enum Kind {
     /// Private pages of a file mapping, or huge pages (hugetlb): the tracker lists all pages to find those that are
     /// gone.
     Own,
+    /// Private anonymous memory whose changes the caller reports ([`super::Tracker::report_changes`]).
+    Reported,
     /// Memory that is not carried: the vDSO, shared mappings of files, devices.
     Left,
     /// Memory that cannot be tracked, with the reason.

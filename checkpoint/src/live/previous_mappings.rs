@@ -28,7 +28,7 @@ impl Place {
     /// The place of a mapping of this kind.
     pub fn of(vma: &Vma, kind: Kind) -> Place {
         let memory = match (&vma.backing, kind) {
-            (Backing::Anon, Kind::Anonymous) => Memory::Anonymous,
+            (Backing::Anon, Kind::Anonymous | Kind::Reported) => Memory::Anonymous,
             (Backing::Anon, _) => Memory::Huge,
             (Backing::File(file), Kind::Own) => {
                 Memory::File(file.dev, file.ino, vma.start.wrapping_sub(file.offset))

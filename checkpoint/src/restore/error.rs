@@ -27,6 +27,9 @@ pub enum RestoreError {
         /// The option that accepts the file as it is.
         option: &'static str,
     },
+    /// The processes cannot get their GPUs.
+    #[error(transparent)]
+    Gpu(#[from] crate::gpu::GpuError),
     /// The pages' stream failed.
     #[error(transparent)]
     Stream(#[from] crate::image::stream::StreamError),

@@ -10,13 +10,16 @@
 //! A head is its length (u32, little-endian) and a [`Head`] by the codec. Frames are those of [`crate::image::stream`].
 //! In a round, a *same* frame says that earlier pages of its range are void. The manifest has a checksum of the whole.
 
-use super::HomeFiles;
+use super::{HomeFiles, SeriesError};
+use crate::gpu::{Area, Digests, trailer};
 use crate::image::objects::ObjectImage;
 use crate::image::stream::{Compress, Options, StreamError, StreamWriter};
 use crate::image::terminals::TerminalImage;
 use crate::image::{PipeImage, ProcessImage, codec};
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use std::io::{self, Read, Write};
+use std::sync::Arc;
 
 const MAGIC: &[u8; 4] = b"MGCP";
 const VERSION: u8 = 1;
@@ -94,6 +97,8 @@ pub(super) enum Entry {
     Data(u64, Vec<u8>),
     Zero(u64, u64),
     Same(u64, u64),
+    /// The parts of a staging area that differ from the digests. The area outlasts the freeze, so it is read only when it is written.
+    GpuMemory(Area, Arc<Mutex<Digests>>),
 }
 
 /// Writes a part. What is read of frozen processes waits in memory, to be compressed when they run again.
@@ -167,6 +172,10 @@ impl<W: Write> Part<W> {
             (Entry::Data(addr, bytes), Some(frames)) => frames.data(addr, &bytes),
             (Entry::Zero(addr, len), Some(frames)) => frames.zero(addr, len),
             (Entry::Same(addr, len), Some(frames)) => frames.same(addr, len),
+            (Entry::GpuMemory(area, digests), Some(frames)) => {
+                write_gpu_memory(area, &mut digests.lock(), frames)
+                    .map_err(|error| io::Error::other(error).into())
+            }
         }
     }
 
@@ -175,6 +184,15 @@ impl<W: Write> Part<W> {
         self.write_held()?;
         self.output().map(drop)
     }
+}
+
+fn write_gpu_memory(
+    area: Area,
+    digests: &mut Digests,
+    frames: &mut StreamWriter<impl Write>,
+) -> Result<(), SeriesError> {
+    let changes = digests.update(area.pid, area.staged_bytes)?;
+    trailer::read_ranges(area.pid, &changes, |addr, bytes| Ok(frames.data(addr, bytes)?))
 }
 
 fn broken() -> StreamError {

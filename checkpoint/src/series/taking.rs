@@ -5,6 +5,7 @@ use super::part::{Entry, Head, Part};
 use crate::dump::objects::Object;
 use crate::dump::tree::FrozenTree;
 use crate::dump::{DumpError, Run};
+use crate::gpu::{Area, Digests};
 use crate::image::stream::StreamError;
 use crate::image::{Backing, ProcessImage, Vma};
 use crate::inspect::family::sort_sharers;
@@ -13,9 +14,11 @@ use crate::ranges::{self, Ranges};
 use crate::tracee::TraceeError;
 use linux::kcmp::Shared;
 use linux::proc::status::Status;
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use std::io::Write;
 use std::os::unix::fs::MetadataExt;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 /// A descendant with less memory of its own is not followed, KiB. It may end soon, and is copied in a moment.
@@ -61,6 +64,9 @@ struct Followed {
     /// Earlier parts have some of its pages.
     is_known: bool,
     has_rounds: bool,
+    /// Its staging area in this checkpoint, and what earlier parts have of that.
+    area: Option<Area>,
+    gpu_digests: Arc<Mutex<Digests>>,
 }
 
 /// The checkpoints of one subtree on one node.
@@ -94,6 +100,10 @@ impl Series {
         self.followed.extract_if(.., |one| !is_current(one)).for_each(|one| one.tracker.stop());
         for one in &mut self.followed {
             one.is_known = one.has_rounds;
+            // A checkpoint without the area has made its pages void.
+            if one.area.take().is_none() || !one.is_known {
+                one.gpu_digests = Arc::default();
+            }
             one.tracker.note_rewritten();
         }
         for (at, &pid) in pids.iter().enumerate().filter(|(_, pid)| has_own_memory(pid)) {
@@ -108,10 +118,19 @@ impl Series {
             }
             let inside = status.inner_id().unwrap_or(pid);
             match Tracker::start(pid) {
-                Ok(tracker) => {
-                    self.followed.push(Followed { tracker, inside, is_known: false, has_rounds: false })
-                }
+                Ok(tracker) => self.followed.push(Followed::new(tracker, inside)),
                 Err(error) => tracing::debug!(pid, %error, "it is copied while it stands"),
+            }
+        }
+    }
+
+    /// Names the staging areas of the processes: after [`Series::follow`], and again when the driver has filled them. Of these, a part
+    /// gets what differs from the last checkpoint, when the processes run again.
+    pub fn stage(&mut self, areas: &[Area]) {
+        for one in &mut self.followed {
+            one.area = areas.iter().find(|area| area.pid == one.tracker.pid()).copied();
+            if let Some(area) = one.area {
+                one.tracker.report_changes(area.mapping, Vec::new());
             }
         }
     }
@@ -163,6 +182,9 @@ impl Series {
             tracee.maps_at_freeze().into_iter().for_each(|maps| one.tracker.stands_with(maps.to_vec()));
             one.begin_round(part)?;
             let round = one.tracker.last(|change| put_change(part, pid, None, change))?;
+            if let Some(area) = one.area {
+                part.put(Entry::GpuMemory(area, Arc::clone(&one.gpu_digests)))?;
+            }
             let given: Ranges = round.carried.into_iter().collect();
             // Where the image has home's vDSO, a guest of another kernel has a copy that leads to its host's.
             let own =
@@ -191,6 +213,17 @@ impl Series {
 }
 
 impl Followed {
+    fn new(tracker: Tracker, inside: i32) -> Followed {
+        Followed {
+            tracker,
+            inside,
+            is_known: false,
+            has_rounds: false,
+            area: None,
+            gpu_digests: Arc::default(),
+        }
+    }
+
     fn begin_round(&mut self, part: &mut Part<impl Write>) -> Result<(), StreamError> {
         part.put(Entry::Head(Head::Round(self.inside)))?;
         match std::mem::replace(&mut self.has_rounds, true) {

@@ -17,6 +17,7 @@
 //! being rebuilt, or a deputy that executes a program, has it ([`Tracee::end_with_tracer`]): half of a program must not be left.
 
 pub mod aio;
+mod alone;
 mod batch;
 mod error;
 pub mod fds;
@@ -35,6 +36,7 @@ mod stops;
 mod tasks;
 mod vdso;
 
+pub use alone::{Observer, SystemCall};
 pub use batch::{Call, Jobs, Reply, must_each_of};
 pub use error::TraceeError;
 pub(crate) use freeze::await_program;
@@ -331,6 +333,17 @@ impl Tracee {
 
     /// Gives all threads back what they had, and lets all go, whatever fails on the way. Returns the first error.
     fn give_all_back(&mut self) -> Result<(), TraceeError> {
+        let mut result = self.give_registers_back();
+        self.deliver_owed_stop();
+        result = result.map_err(|error| self.cause_of(error));
+        for thread in &self.threads {
+            result = result.and(tasks::detach(thread.found.tid));
+        }
+        result
+    }
+
+    /// Removes the stub, and gives all threads back what they had, whatever fails on the way. Returns the first error.
+    fn give_registers_back(&mut self) -> Result<(), TraceeError> {
         let mut result = Ok(());
         // The first thread comes last: it unmaps the stub, in which the others may stand.
         for thread in self.threads.iter().skip(1) {
@@ -341,11 +354,6 @@ impl Tracee {
         }
         if let Some(first) = self.threads.first() {
             result = result.and(first.give_back());
-        }
-        self.deliver_owed_stop();
-        result = result.map_err(|error| self.cause_of(error));
-        for thread in &self.threads {
-            result = result.and(tasks::detach(thread.found.tid));
         }
         result
     }

@@ -15,6 +15,7 @@ pub mod room;
 pub mod shared_folder;
 
 use linux::control_groups::folders;
+use linux::control_groups::memory::MemoryLimit;
 pub use linux::control_groups::{group_path, group_root, own_group};
 use linux::proc::status::Status;
 use nix::sched::CpuSet;
@@ -157,39 +158,11 @@ impl Machine {
 
     /// Folder, limit and use of each control group whose memory limit holds for this daemon.
     fn memory_limits(&self) -> impl Iterator<Item = (&Path, u64, u64)> {
-        // Version 1 tells a number close to 2^63 for no limit.
-        let limit = |folder: &Path, name: &str| number(folder, name).filter(|bytes| *bytes < 1 << 62);
-        let v2 = self.unified.iter().filter_map(move |folder| {
-            Some((folder.as_path(), limit(folder, "memory.max")?, in_use(folder, "memory.current", "")?))
-        });
-        let v1 = self.memory_groups.iter().filter_map(move |folder| {
-            Some((
-                folder.as_path(),
-                limit(folder, "memory.limit_in_bytes")?,
-                in_use(folder, "memory.usage_in_bytes", "total_")?,
-            ))
-        });
-        v2.chain(v1)
+        self.unified.iter().chain(&self.memory_groups).filter_map(|folder| {
+            let MemoryLimit { limit, used } = MemoryLimit::of(folder)?;
+            Some((folder.as_path(), limit, used))
+        })
     }
-}
-
-/// Memory of a group that is in use and that the kernel cannot take back at once. The use that the kernel
-/// tells includes the page cache, so that a backup would make a node look full
-/// (Documentation/admin-guide/cgroup-v2.rst, `memory.current`). `whole`: the prefix of figures that count the
-/// groups below as well.
-fn in_use(folder: &Path, name: &str, whole: &str) -> Option<u64> {
-    let used = number(folder, name)?;
-    let stat = read(folder, "memory.stat");
-    let bytes = |name: &str| -> u64 {
-        let value = stat.lines().find_map(|line| line.strip_prefix(whole)?.strip_prefix(name));
-        value.and_then(|value| value.trim().parse().ok()).unwrap_or(0)
-    };
-    Some(
-        ["active_file ", "inactive_file ", "slab_reclaimable "]
-            .map(bytes)
-            .into_iter()
-            .fold(used, u64::saturating_sub),
-    )
 }
 
 /// The most that a group with this limit of memory may still put into swap, bytes.

@@ -112,6 +112,15 @@ impl MoveError {
     }
 }
 
+impl From<checkpoint::gpu::GpuError> for MoveError {
+    fn from(error: checkpoint::gpu::GpuError) -> MoveError {
+        match error {
+            checkpoint::gpu::GpuError::Tracee(error) => error.into(),
+            other => MoveError::failed(other),
+        }
+    }
+}
+
 impl From<TraceeError> for MoveError {
     fn from(error: TraceeError) -> MoveError {
         // A task that has died may be one of many: see `or_ended`.

@@ -2,6 +2,7 @@
 
 pub mod devices;
 mod limits;
+pub mod memory;
 
 pub use limits::{LimitedGroup, Limits};
 

@@ -1,6 +1,7 @@
 //! The GPUs of this machine, as their drivers report them.
 
 pub mod amd;
+pub mod cuda;
 pub mod nvidia_proc;
 pub mod nvml;
 

@@ -2,7 +2,7 @@
 
 pub(super) mod aio;
 mod huge;
-mod loader;
+pub(super) mod loader;
 pub mod objects;
 pub(super) mod pages;
 pub(crate) mod parents;

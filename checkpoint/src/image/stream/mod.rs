@@ -117,6 +117,16 @@ pub struct StreamStats {
     pub shared_pages: u64,
 }
 
+impl std::ops::AddAssign for StreamStats {
+    fn add_assign(&mut self, other: StreamStats) {
+        self.raw_bytes += other.raw_bytes;
+        self.wire_bytes += other.wire_bytes;
+        self.pages += other.pages;
+        self.zero_pages += other.zero_pages;
+        self.shared_pages += other.shared_pages;
+    }
+}
+
 /// The compressor with its buffer. Getting its memory takes up to two milliseconds, so a thread keeps it for its next
 /// stream.
 struct Coder {

@@ -4,7 +4,7 @@ use super::mapped_files::blocker;
 use super::objects::is_of_memory;
 use crate::image::{Backing, HUGE_PAGE_SHIFTS, MappedFile, Vma, VmaFlags};
 use crate::inspect::descriptors::file_names::named_lately;
-use crate::inspect::{Blocker, Rules};
+use crate::inspect::{Blocker, GPU, Rules, is_gpu_file};
 use linux::pagemap_scan::{IS_FILE, Scanner};
 use linux::proc::{self, maps};
 use linux::{bpf, private_fds, vm_flags};
@@ -140,7 +140,9 @@ pub fn blockers(vmas: &[Vma], rules: Rules, blockers: &mut Vec<Blocker>) {
             Backing::Aio { .. } => b"/[aio]",
             _ => b"memory",
         };
-        blockers.push(blocker(vma, name, why));
+        let found = blocker(vma, name, why);
+        let is_gpu = rules == Rules::Standalone && is_gpu_file(name);
+        blockers.push(if is_gpu { Blocker { kind: GPU, ..found } } else { found });
     }
 }
 

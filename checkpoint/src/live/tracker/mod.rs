@@ -132,6 +132,9 @@ pub struct Tracker {
     shared: Vec<SharedMapping>,
     /// Shared mappings that were found to have all their pages since the last look: starts and ends.
     complete: Vec<(u64, u64)>,
+    /// The mapping whose changes the caller reports, and those changes since the last look: starts and ends.
+    reported: Option<(u64, u64)>,
+    reported_changes: Vec<(u64, u64)>,
 }
 
 impl Tracker {
@@ -170,6 +173,8 @@ impl Tracker {
             parent: None,
             shared: Vec::new(),
             complete: Vec::new(),
+            reported: None,
+            reported_changes: Vec::new(),
         }
     }
 
@@ -245,6 +250,13 @@ impl Tracker {
     /// Makes the next round give pages that the process has in common with its parent as [`Change::Common`].
     pub fn compare_with(&mut self, parent: Parent) {
         self.parent = Some(parent);
+    }
+
+    /// Leaves it to the caller to find the changes of an anonymous mapping, which a device writes without the page table. The next look
+    /// gives the pages in `changes`, and later ones give none. The target must have all other pages of the mapping that matter.
+    pub fn report_changes(&mut self, mapping: (u64, u64), changes: Vec<(u64, u64)>) {
+        self.reported = Some(mapping);
+        self.reported_changes.extend(changes);
     }
 
     /// Makes all pages count as dirty in the next look.
@@ -342,7 +354,13 @@ impl Tracker {
         each(Change::Mappings(&vmas))?;
         let huge = huge_starts(&text);
         let is_huge = |vma: &Vma| huge.binary_search(&vma.start).is_ok();
-        let kind_of = |vma: &Vma| kind(vma, is_huge(vma));
+        let reported = self.reported.filter(|_| !round.anew);
+        self.reported = reported;
+        let reported_changes = merged(std::mem::take(&mut self.reported_changes));
+        let kind_of = |vma: &Vma| match kind(vma, is_huge(vma)) {
+            Kind::Anonymous if reported == Some((vma.start, vma.end)) => Kind::Reported,
+            kind => kind,
+        };
         self.shared = vmas.iter().filter_map(|vma| SharedMapping::of(vma, is_huge(vma))).collect();
         self.complete.clear();
         let places = vmas.iter().map(|vma| Place::of(vma, kind_of(vma))).collect();
@@ -369,6 +387,7 @@ impl Tracker {
             unsettled: &mut self.unsettled,
             distrust: std::mem::take(&mut self.distrust),
             replaced,
+            reported_changes,
             fences,
             copies: &mut self.copies,
             digests: &mut self.digests,
@@ -460,12 +479,12 @@ fn watch(pid: i32) -> Result<(Watch, Option<InheritedFd>), LiveError> {
     Ok((Watch { table, reader: Reader::of(proc::live_tid(pid))?, identity }, stray))
 }
 
-/// Mappings that are not registered ([`Kind::Left`]).
+/// Mappings that are not registered ([`Kind::Left`], [`Kind::Reported`]).
 ///
 /// All memory between two of them is registered in one go, with the free address space, as the process changes its
 /// mappings meanwhile. Registering a part of a mapping would split it in two, which mremap(2) refuses to move together.
 fn fences(vmas: &[Vma], kind_of: impl Fn(&Vma) -> Kind) -> Vec<(u64, u64)> {
-    let left = vmas.iter().filter(|vma| kind_of(vma) == Kind::Left);
+    let left = vmas.iter().filter(|vma| matches!(kind_of(vma), Kind::Left | Kind::Reported));
     left.map(|vma| (vma.start, vma.end)).collect()
 }
 

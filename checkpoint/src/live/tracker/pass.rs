@@ -32,6 +32,8 @@ pub struct Pass<'a, F> {
     /// Ranges in which all pages count as dirty, as they hold other memory than the target was told
     /// ([`crate::live::previous_mappings::replaced`]), in rising order.
     pub replaced: Vec<(u64, u64)>,
+    /// The dirty ranges of the mapping of [`Kind::Reported`], in rising order.
+    pub reported_changes: Vec<(u64, u64)>,
     /// Mappings at which registering has to stop ([`super::fences`]), in rising order.
     pub fences: Vec<(u64, u64)>,
     /// Ranges in mappings of files ([`Kind::Own`]) where the target may have private pages of the process.
@@ -77,9 +79,18 @@ impl<E: From<LiveError>, F: FnMut(Change<'_>) -> Result<(), E>> Pass<'_, F> {
             _ if vma.start >= TOP => Ok(()),
             Kind::Anonymous => self.parts(vma, false),
             Kind::Own => self.parts(vma, true),
+            Kind::Reported => self.reported(vma),
             Kind::Left => self.gone(vma.start, vma.end),
             Kind::Untracked(why) => self.untracked(vma.start, vma.end, why),
         }
+    }
+
+    fn reported(&mut self, vma: &Vma) -> Result<(), E> {
+        let region = |&(start, end): &(u64, u64)| Region { start, end, categories: 0 };
+        let dirty = Vec::from_iter(self.reported_changes.iter().map(region));
+        self.give(&dirty).map_err(|failure| self.error_of(failure, vma.start))?;
+        self.carried(vma.start, vma.end);
+        Ok(())
     }
 
     fn carried(&mut self, start: u64, end: u64) {

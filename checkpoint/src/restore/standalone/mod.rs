@@ -21,6 +21,7 @@ use super::shell::{self, is_zombie, taken};
 use super::tasks::clocks::{self, Clocks};
 use super::tasks::process_settings;
 use super::{FileSource, RebuildOptions, RestoreError, table};
+use crate::gpu::Gpus;
 use crate::holder::Held;
 use crate::image::objects::ObjectKey;
 use crate::image::sockets::{Peer, SocketImage};
@@ -86,6 +87,8 @@ pub struct Restored {
     /// The holder that has kept the processes' connections.
     held: Option<Held>,
     changes: Changes,
+    /// Dropped when the processes run, which frees the copies of their GPU memory.
+    gpus: Gpus,
 }
 
 /// Rebuilds the processes whose states have been read from `stream` (parents before their children),
@@ -208,14 +211,17 @@ fn rebuild_all<R: Read>(
     }
     notes.dedup();
     changes.notes.append(&mut notes);
-    Ok(Restored {
+    let mut restored = Restored {
         tracees,
         stops: images.iter().map(|image| (image.pid, image.signals.stopped_by.is_some())).collect(),
         clocks,
         cleanup: [here.segments, here.shared.names, files],
         held: here.shared.held,
         changes,
-    })
+        gpus: Gpus::default(),
+    };
+    restored.gpus = Gpus::restore(images, &mut restored.tracees, stream, how.is_trial)?;
+    Ok(restored)
 }
 
 /// Files and objects that this program gives to the processes.
@@ -366,6 +372,8 @@ impl Drop for Restored {
         if self.tracees.is_empty() {
             return;
         }
+        self.gpus.abandon();
+        self.gpus = Gpus::default();
         // Half of a program must not run. Processes that have been released already become children of this one.
         family::end(std::mem::take(&mut self.tracees));
         reap_orphans();

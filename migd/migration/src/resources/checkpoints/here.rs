@@ -13,6 +13,7 @@ use crate::job::Job;
 use checkpoint::dump::marks;
 use checkpoint::dump::objects::{self, Object};
 use checkpoint::dump::tree::{self, FrozenTree};
+use checkpoint::gpu::Gpus;
 use checkpoint::image::ProcessImage;
 use checkpoint::image::marks::FileMark;
 use checkpoint::inspect::{self, Rules};
@@ -140,19 +141,25 @@ fn take(
 ) -> Result<Taken, MoveError> {
     let mut pids = inspect::tree::descendants(subject.pid);
     pids.retain(|&pid| inspect::tree::lives(pid));
+    let mut gpus = Gpus::find(&pids).map_err(MoveError::failed)?;
+    gpus.reserve().map_err(MoveError::failed)?;
     series.follow(&pids);
+    series.stage(&gpus.areas());
     if !reflinked.is_empty() {
         destination.owner.act(|| copies::write_out(reflinked)).map_err(MoveError::failed)?;
     }
     let mut part = Part::new(out).map_err(MoveError::failed)?;
     sched::beside(&sched::cpus_in_use(&pids), || series.write_ahead(&mut part)).map_err(MoveError::failed)?;
     let begun = Instant::now();
-    let mut frozen = FrozenTree::freeze(subject.pid)?;
+    let mut frozen = gpus.freeze(subject.pid)?;
+    series.stage(&gpus.areas());
     let taken = match subject.outsider(&frozen.pids()) {
         Some(why) => Err(MoveError::Failed(why)),
-        None => read_frozen(&mut frozen, destination, series, reflinked, &mut part).inspect(|_| mark()),
+        None => {
+            read_frozen(&mut frozen, &gpus, destination, series, reflinked, &mut part).inspect(|_| mark())
+        }
     };
-    let taken = frozen.thaw().map_err(MoveError::from).and(taken)?;
+    let taken = gpus.thaw(frozen).map_err(MoveError::from).and(taken)?;
     let freeze_us = begun.elapsed().as_micros() as u64;
     part.finish().map_err(MoveError::failed)?;
     Ok(Taken { freeze_us, ..taken })
@@ -160,6 +167,7 @@ fn take(
 
 fn read_frozen(
     frozen: &mut FrozenTree,
+    gpus: &Gpus,
     destination: &Destination,
     series: &mut Series,
     reflinked: &mut Vec<Vec<u8>>,
@@ -172,6 +180,7 @@ fn read_frozen(
         )),
     };
     let (mut images, pids) = (frozen.read().map_err(MoveError::failed)?, frozen.pids());
+    gpus.describe(&pids, &mut images);
     destination.streams.name_in(&mut images);
     refuse(tree::blockers(&images))?;
     let objects =

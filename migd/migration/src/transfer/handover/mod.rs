@@ -15,6 +15,7 @@
 //! calls the change off by closing that socket.
 
 mod address;
+mod gpu_memory;
 mod receiving;
 mod sending;
 
@@ -89,6 +90,8 @@ struct Opening {
     clocks_ns: (u64, u64),
     /// The job's own address.
     address: Option<std::net::IpAddr>,
+    /// How long each end waits for the other one from here on.
+    patience: Duration,
 }
 
 /// A message behind the image.

@@ -78,8 +78,9 @@ impl Receiver {
         config: &Arc<rustls::ServerConfig>,
     ) -> anyhow::Result<Restored> {
         limit(&self.socket, PATIENCE)?;
-        let Opening { family, clocks_ns: told, address } =
+        let Opening { family, clocks_ns: told, address, patience } =
             hear(&mut self.control).context("the old home does not answer")?;
+        limit(&self.socket, patience)?;
         let (root, others) = family.split_first().context("no process comes")?;
         let network =
             address.map(Network::enter_new).transpose().context("giving it its address")?.map(Arc::new);
@@ -92,7 +93,7 @@ impl Receiver {
         for socket in page_streams {
             inbound.add(TlsStream::accept(socket, Arc::clone(config))?)?;
         }
-        let arrivals = Arrivals::start(ImageReader::new(link.clone(), sink.queue, EPOCH, PATIENCE))?;
+        let arrivals = Arrivals::start(ImageReader::new(link.clone(), sink.queue, EPOCH, patience))?;
         let mut memory = Ahead::new(Arc::clone(&inbound), false);
         self.place_rounds(&arrivals, &link, &mut memory, &mut tasks)?;
         link.close();

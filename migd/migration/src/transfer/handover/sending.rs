@@ -1,6 +1,7 @@
 //! The old home's end: sends the memory in rounds, then the frozen job, and offers it.
 
 use super::address::Leaving;
+use super::gpu_memory::{self, GpuMemory};
 use super::{Briefing, EPOCH, FROZEN, OFFER, Opening, PATIENCE, REFUSED, RUNS, SILENT, Sink, Terms, Word};
 use super::{hear, limit, take_back, tell};
 use crate::resources::folders::caches;
@@ -10,6 +11,8 @@ use crate::transfer::source::precopy::PreCopy;
 use anyhow::{Context, anyhow, bail, ensure};
 use api::move_options::{Manner, PostCopy};
 use checkpoint::cli::handover::{Departing, OwnAddress};
+use checkpoint::gpu::Gpus;
+use checkpoint::inspect::tree;
 use checkpoint::restore::ahead::fitting;
 use checkpoint::series::scratch;
 use checkpoint::tracee::Tracee;
@@ -20,6 +23,7 @@ use std::net::{Shutdown, TcpStream};
 use std::os::fd::AsFd;
 use std::os::unix::net::UnixStream;
 use std::sync::{Arc, mpsc};
+use std::time::Duration;
 use wire::link::{ImageWriter, Link};
 use wire::page_streams::TlsStream;
 use wire::page_streams::outbound::{Outbound, Pace};
@@ -33,6 +37,8 @@ struct Sender {
     control: TlsStream,
     socket: TcpStream,
     address: Leaving,
+    patience: Duration,
+    gpu_memory: GpuMemory,
 }
 
 /// Hands a process over with its descendants. After an error they run on here.
@@ -42,7 +48,18 @@ pub fn run(root: i32) -> anyhow::Result<()> {
     let agreed = listen(&daemon, [&control, &link].into_iter().chain(&page_streams))?;
     let connect = |socket| TlsStream::connect(socket, Arc::clone(&config), cluster_key::server_name());
     let control = connect(control).context(SILENT)?;
-    let mut sender = Sender { terms, daemon, agreed, control, socket, address: Leaving::of(root)? };
+    let mut gpus = Gpus::find(&tree::descendants(root))?;
+    let (address, patience) = (Leaving::of(root)?, PATIENCE + gpu_memory::time_for(&gpus));
+    let mut sender = Sender {
+        terms,
+        daemon,
+        agreed,
+        control,
+        socket,
+        address,
+        patience,
+        gpu_memory: GpuMemory::default(),
+    };
     let candidates = with_tasks_ahead(root)?;
     sender.open(root, &candidates)?;
     let sink = Sink::default();
@@ -56,12 +73,22 @@ pub fn run(root: i32) -> anyhow::Result<()> {
     let mut out = ImageWriter::new(link, sink.credits, EPOCH, PATIENCE);
     // The old home may be switched off at once, so no page can stay behind.
     let manner = Manner { post_copy: PostCopy::Never, ..Manner::default() };
+    let goes_ahead = gpu_memory::stage_ahead(&mut gpus, root)?;
     let mut memory = PreCopy::resume(&candidates, manner, BTreeMap::new());
     memory.leave_shared();
-    let ahead = memory.run(&mut out, page_streams, &mut || sender.goes_on());
+    let send_ahead = || {
+        sender.gpu_memory.report(&gpus, &mut memory)?;
+        memory.run(&mut out, page_streams, &mut || sender.goes_on())?;
+        if goes_ahead {
+            gpus.reserve()?;
+            memory.catch_up(&mut out, &mut || sender.goes_on())?;
+        }
+        anyhow::Ok(())
+    };
+    let ahead = send_ahead();
     let Terms { shared, scratch, port, .. } = &sender.terms;
-    let frozen = ahead.map_err(anyhow::Error::from).and_then(|()| {
-        Departing::freeze(root, shared, scratch, *port, &mut sender.address).map_err(anyhow::Error::msg)
+    let frozen = ahead.and_then(|()| {
+        Departing::freeze(root, gpus, shared, scratch, *port, &mut sender.address).map_err(anyhow::Error::msg)
     });
     let outcome = frozen.map_err(|error| sender.explain(error)).and_then(|mut job| {
         let sent =
@@ -107,13 +134,14 @@ impl Sender {
             now.0.saturating_add_signed(its.monotonic_ns - own.monotonic_ns),
             now.1.saturating_add_signed(its.boottime_ns - own.boottime_ns),
         );
-        limit(&self.socket, PATIENCE)?;
+        limit(&self.socket, self.patience)?;
         tell(
             &mut self.control,
             &Opening {
                 family: candidates.iter().map(|one| one.ids).collect(),
                 clocks_ns,
                 address: self.address.ip(),
+                patience: self.patience,
             },
         )
     }
@@ -154,12 +182,13 @@ impl Sender {
             job.maps.drain(..).for_each(|(pid, maps)| memory.frozen_with(pid, maps));
         }
         memory.follow_only(|pid| fitting.contains(&pid));
+        self.gpu_memory.report(&job.gpus, memory)?;
         let carried = memory.last(&mut out, &pids, &job.images, &BTreeMap::new())?;
         rounds::image(&mut out).and_then(|()| out.flush())?;
         // The link lasts as long as its writer, and the new home closes it when it has read everything.
         std::mem::forget(out);
         pids.iter().zip(&mut job.images).try_for_each(|(&pid, image)| memory.find_guards(pid, image))?;
-        limit(&self.socket, PATIENCE + crate::time_for(pids.len()))?;
+        limit(&self.socket, self.patience + crate::time_for(pids.len()))?;
         let mut control = BufWriter::with_capacity(64 << 10, &mut self.control);
         scratch::tree::send(&self.terms.scratch, &mut control)?;
         job.write(&mut control, &carried).map_err(anyhow::Error::msg)?;
@@ -189,7 +218,9 @@ impl Sender {
                     }
                     OldAction::Thaw => {
                         self.address.resume();
+                        let given = job.gpus.give_back(&mut job.tree);
                         let _ = (job.tree.thaw(), std::fs::remove_dir_all(&folder));
+                        given?;
                         return Err(why.unwrap_or_else(|| anyhow!("the new home has not taken it")));
                     }
                     OldAction::Discard => {

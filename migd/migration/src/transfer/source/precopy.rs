@@ -134,6 +134,8 @@ pub struct PreCopy {
     pub shared_ahead: BTreeSet<ObjectKey>,
     /// The target was told before the freeze that the processes stay those that were announced.
     is_settled: bool,
+    /// The number of pages that the caller has reported as changed since the last round.
+    reported_pages: u64,
 }
 
 fn trackers(sources: &mut [Followed]) -> Vec<&mut Tracker> {
@@ -198,6 +200,7 @@ impl PreCopy {
             follows_shared: true,
             shared_ahead: BTreeSet::new(),
             is_settled: false,
+            reported_pages: 0,
         }
     }
 
@@ -239,10 +242,8 @@ impl PreCopy {
         }
         rounds::as_announced(out, stays)?;
         self.is_settled = true;
-        let pulse = out.pulse();
-        let mut attend = || pulse.beat().and_then(|()| attend());
         // The target is done when it has placed a further round.
-        self.round(out, &RefCell::new(&mut attend), false)
+        self.catch_up(out, attend)
     }
 
     /// Tells the target that the processes are frozen. The target goes on with what it can do before the state comes.
@@ -275,6 +276,25 @@ impl PreCopy {
     /// Takes no last look at the other processes, so the target drops what it has of them.
     pub fn follow_only(&mut self, such: impl Fn(i32) -> bool) {
         self.sources.retain(|followed| such(followed.source.pid()));
+    }
+
+    /// See [`Tracker::report_changes`].
+    pub fn report_changes(&mut self, pid: i32, mapping: (u64, u64), changes: Vec<(u64, u64)>) {
+        if let Some(followed) = self.sources.iter_mut().find(|followed| followed.source.pid() == pid) {
+            self.reported_pages += changes.iter().map(|(start, end)| (end - start) / PAGE).sum::<u64>();
+            followed.source.tracker().report_changes(mapping, changes);
+        }
+    }
+
+    /// Sends one more round, if the freeze does not follow [`PreCopy::run`] at once.
+    pub fn catch_up(
+        &mut self,
+        out: &mut ImageWriter,
+        attend: &mut dyn FnMut() -> io::Result<()>,
+    ) -> Result<(), SourceError> {
+        let pulse = out.pulse();
+        let mut attend = || pulse.beat().and_then(|()| attend());
+        self.round(out, &RefCell::new(&mut attend), false)
     }
 
     /// Leaves memory that several processes share to the image.
@@ -374,7 +394,7 @@ impl PreCopy {
     fn round(&mut self, out: &mut ImageWriter, attend: &Attend<'_>, leave: bool) -> Result<(), SourceError> {
         let begun = Instant::now();
         let mut figures = RoundFigures::default();
-        self.untracked_pages = 0;
+        (self.untracked_pages, self.reported_pages) = (0, 0);
         // The end of a process is told elsewhere.
         self.sources.retain(|followed| tree::lives(followed.source.pid()));
         // Ranges that the target has of each process, with its PID at home, by PIDs on this node.
@@ -525,7 +545,8 @@ impl PreCopy {
         let mut figures = RoundFigures::default();
         let leaves = self.leaves_pages(pids);
         let left = self.sources.iter().any(|followed| !followed.later.is_empty());
-        let many = !leaves && (left || self.measured.last().is_some_and(|round| round.pages > MANY_PAGES));
+        let expected = self.measured.last().map_or(0, |round| round.pages) + self.reported_pages;
+        let many = !leaves && (left || expected > MANY_PAGES);
         // Other threads than this one could not read memory without PROT_READ.
         let may_share = self.sources.len() > 1 && !linux::process_vm::only_tracers_force();
         let mut looked = BTreeMap::new();

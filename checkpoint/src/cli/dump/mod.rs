@@ -3,29 +3,31 @@
 //! The process is ended only when its image is complete and on the disk. After any earlier failure, it runs on as
 //! before.
 
+mod failure;
+mod save;
+
+pub use failure::{named, not_looked_at};
+pub(super) use save::stream;
+
 use super::caller::Caller;
 use super::container::Inside;
 use super::interrupt::Interrupt;
 use super::place::{self, Sink};
 use super::{
-    FAILED, Failure, INTERRUPTED, Location, NOT_MIGRATABLE, REFUSED, USAGE, away, bytes, container, own_pids,
-    programs, worker,
+    FAILED, Failure, Location, NOT_MIGRATABLE, REFUSED, USAGE, away, bytes, container, own_pids, worker,
 };
 use crate::container::find;
-use crate::dump::objects::Object;
-use crate::dump::tree::{self, FrozenTree};
-use crate::dump::{DumpError, Run, marks, objects};
-use crate::holder::Holder;
-use crate::image::ProcessImage;
-use crate::image::stream::{Compress, Options, StreamError, StreamStats, StreamWriter};
-use crate::inspect::sockets::{CONNECTION, Others};
+use crate::dump::DumpError;
+use crate::gpu::GpuError;
+use crate::image::stream::{Compress, StreamError};
+use crate::inspect::sockets::CONNECTION;
 use crate::inspect::{self, Blocker, Inventory, InventoryError, Rules};
 use crate::patches::stub;
-use crate::restore::{dry_run, reap};
 use crate::tracee::{Recovered, TraceeError, recover};
-use nix::sys::signal::{Signal, kill};
-use nix::unistd::{Pid, getegid, getgroups};
-use std::collections::{BTreeMap, BTreeSet};
+use failure::{blocked, failure};
+use nix::unistd::{getegid, getgroups};
+use save::{Saved, save};
+use std::collections::BTreeSet;
 use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
@@ -94,13 +96,18 @@ fn compression(text: &str) -> Result<Compress, String> {
     }
 }
 
-/// An error of a dump. The process runs on in each case.
+/// An error of a dump. The process runs on in each case, unless its GPU cannot be given back.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum Error {
     #[error(transparent)]
     Tracee(#[from] TraceeError),
     #[error(transparent)]
     Dump(#[from] DumpError),
+    #[error(transparent)]
+    Gpu(GpuError),
+    /// The image is complete.
+    #[error(transparent)]
+    Stranded(GpuError),
     #[error("writing the image: {0}")]
     Stream(#[from] StreamError),
     #[error("writing the image: {0}")]
@@ -117,6 +124,15 @@ pub(super) enum Error {
     Interrupted,
 }
 
+impl From<GpuError> for Error {
+    fn from(error: GpuError) -> Error {
+        match error {
+            GpuError::Tracee(error) => Error::Tracee(error),
+            other => Error::Gpu(other),
+        }
+    }
+}
+
 /// The result, for people and for programs.
 #[derive(Debug, serde::Serialize)]
 struct Report {
@@ -128,6 +144,7 @@ struct Report {
     zero_pages: u64,
     shared_pages: u64,
     image_bytes: u64,
+    gpu_bytes: u64,
     freeze_ms: f64,
     total_ms: f64,
     left: &'static str,
@@ -231,8 +248,8 @@ fn dump(
     let interrupt = Interrupt::hold()
         .map_err(|errno| Failure::new(FAILED, "cannot hold signals back", errno, "try again"))?;
     let interrupt = Rc::new(interrupt);
-    let (mut frozen, mut tries) = (Instant::now(), 0);
-    let Saved { stats, processes, holder, doomed } = loop {
+    let mut tries = 0;
+    let Saved { stats, processes, stood, gpu_bytes, holder, doomed } = loop {
         let sink = Sink::create(&location, &interrupt, other.clone())?;
         match save((arguments, caller, container), &found, sink, &interrupt) {
             // The obstacle may pass, such as a connection that is not accepted yet, or a child just born. So the
@@ -240,7 +257,6 @@ fn dump(
             Err(Error::Blocked(_) | Error::Unrestorable(_)) if tries < 3 && !interrupt.came() => {
                 tries += 1;
                 std::thread::sleep(Duration::from_millis(20 * tries));
-                frozen = Instant::now();
             }
             other => break other.map_err(|error| failure(arguments, &error))?,
         }
@@ -259,7 +275,8 @@ fn dump(
         zero_pages: stats.zero_pages,
         shared_pages: stats.shared_pages,
         image_bytes: stats.wire_bytes,
-        freeze_ms: millis(frozen.elapsed()),
+        gpu_bytes,
+        freeze_ms: millis(stood),
         total_ms: millis(begun.elapsed()),
         left,
     };
@@ -326,8 +343,13 @@ fn look(arguments: &DumpArguments) -> Result<Family, InventoryError> {
         true => inspect::inspect_tree(arguments.pid, inspect::Rules::Standalone, &[])?,
         false => vec![(arguments.pid, inspect::inspect_quickly(arguments.pid, Rules::Standalone)?)],
     };
-    for (_, one) in found.iter_mut().filter(|_| arguments.tcp_close || arguments.tcp_keep) {
-        one.blockers.retain(|blocker| blocker.kind != CONNECTION);
+    for (_, one) in &mut found {
+        one.blockers.retain(|blocker| match blocker.kind {
+            CONNECTION => !arguments.tcp_close && !arguments.tcp_keep,
+            // A container would need the driver's files again when it is restored.
+            inspect::GPU => arguments.inside.is_some(),
+            _ => true,
+        });
     }
     Ok(found)
 }
@@ -363,190 +385,12 @@ fn make_whole(root: i32, found: &[(i32, Inventory)]) -> Result<(), Error> {
     Ok(())
 }
 
-struct Saved {
-    stats: StreamStats,
-    processes: usize,
-    /// The PID of the holder of their connections.
-    holder: Option<u32>,
-    /// The processes of a container. They are ended last of all, as this program may end with them.
-    doomed: Option<FrozenTree>,
-}
-
-fn save(
-    (arguments, caller, container): (&DumpArguments, Option<&Caller>, Option<&Inside>),
-    found: &[(i32, Inventory)],
-    sink: Sink,
-    interrupt: &Interrupt,
-) -> Result<Saved, Error> {
-    make_whole(arguments.pid, found)?;
-    if let Some((pid, _)) = found.iter().find(|(pid, _)| linux::landlock::confines(*pid) == Some(true)) {
-        let text = "is in a Landlock sandbox, whose rules cannot be read: it is restored without them";
-        let _ = writeln!(std::io::stderr().lock(), "migckpt: process {pid} {text}");
-    }
-    let mut frozen = FrozenTree::freeze(arguments.pid)?;
-    frozen.set_others(match (arguments.tcp_keep, arguments.tcp_close) {
-        (true, _) => Others::Keep,
-        (_, true) => Others::End,
-        _ => Others::Refuse,
-    });
-    if frozen.has_children() && !arguments.tree {
-        frozen.thaw()?;
-        let what = "it has just made a child process".to_string();
-        return Err(Error::Blocked(vec![Blocker { kind: "tree", what }]));
-    }
-    match write(&mut frozen, (arguments, caller, container), sink, interrupt) {
-        Ok((stats, images, holder)) => {
-            let processes = frozen.pids().len();
-            if container.is_some() && !arguments.leave_running && !arguments.leave_stopped {
-                frozen.tracees_mut().try_for_each(|tracee| tracee.end_with_tracer())?;
-                return Ok(Saved { stats, processes, holder: None, doomed: Some(frozen) });
-            }
-            let_go(frozen, arguments)?;
-            // The files are linked after the freeze, so that no process waits for that.
-            if let (Location::Directory(to), false) =
-                (Location::of(&arguments.to), arguments.with_programs || container.is_some())
-            {
-                programs::keep(&to, &images);
-            }
-            drop(images);
-            Ok(Saved { stats, processes, holder: holder.map(Holder::stay), doomed: None })
-        }
-        Err(error) => {
-            // The processes run on whatever this returns. The first error is the one to report.
-            let _ = frozen.thaw();
-            Err(if interrupt.came() { Error::Interrupted } else { error })
-        }
-    }
-}
-
-fn write(
-    frozen: &mut FrozenTree,
-    (arguments, caller, container): (&DumpArguments, Option<&Caller>, Option<&Inside>),
-    sink: Sink,
-    interrupt: &Interrupt,
-) -> Result<(StreamStats, Vec<ProcessImage>, Option<Holder>), Error> {
-    let mut images = frozen.read()?;
-    let mut blockers = tree::blockers(&images);
-    blockers.extend(caller.and_then(|caller| caller.end_in(&mut images).err()));
-    blockers.extend(
-        inspect::new_surroundings(frozen.pids(), Rules::Standalone).into_iter().map(|(_, blocker)| blocker),
-    );
-    if let Some(Err(why)) = container.map(|inside| inside.container.add_to(&mut images)) {
-        blockers.push(Blocker { kind: "container", what: why.to_string() });
-    }
-    if !blockers.is_empty() {
-        return Err(Error::Blocked(blockers));
-    }
-    let objects =
-        objects::collect_with(&frozen.pids(), &mut images, Rules::Standalone, arguments.with_programs)?;
-    let unreachable = objects::unreachable(&images, &objects);
-    if !unreachable.is_empty() {
-        return Err(Error::Blocked(unreachable));
-    }
-    marks::add(&frozen.pids(), &mut images);
-    // A container's temporary files are in the image, or cannot be looked for from outside.
-    images[0].supplement.temporaries.retain(|_| container.is_none());
-    images[0].supplement.went_on = arguments.leave_running || arguments.leave_stopped;
-    if !arguments.elsewhere {
-        let obstacles = dry_run::obstacles(&images, objects.iter().map(|object| &object.image));
-        if !obstacles.is_empty() {
-            return Err(Error::Unrestorable(obstacles));
-        }
-    }
-    let holder = match frozen.connections().sockets() {
-        sockets if arguments.tcp_keep && !sockets.is_empty() => {
-            let holder = Holder::start(sockets, arguments.pid).map_err(Error::Holder)?;
-            images[0].supplement.holder = holder.key().to_vec();
-            Some(holder)
-        }
-        _ => None,
-    };
-    let (contents, out) = ((&mut images[..], &objects[..]), (sink, arguments.compress));
-    let (sink, stats) = stream(frozen, contents, &BTreeMap::new(), out, &|| interrupt.came())?;
-    sink.settle()?;
-    if interrupt.came() {
-        return Err(Error::Interrupted);
-    }
-    sink.commit()?;
-    Ok((stats, images, holder))
-}
-
-/// Writes the states, objects and memory of frozen processes. `carried`: ranges that are left out, by the PIDs in the images.
-pub(super) fn stream<W: Write>(
-    frozen: &FrozenTree,
-    (images, objects): (&mut [ProcessImage], &[Object]),
-    carried: &BTreeMap<i32, Vec<(u64, u64)>>,
-    (out, compress): (W, Compress),
-    is_called_off: &dyn Fn() -> bool,
-) -> Result<(W, StreamStats), Error> {
-    let mut stream = StreamWriter::new(out, Options { compress })?;
-    let vdso = images[0].mm.vdso.clone();
-    for image in images.iter_mut().skip(1).filter(|image| image.mm.vdso == vdso) {
-        // The stream needs equal contents only once.
-        image.mm.vdso.clear();
-    }
-    for image in &*images {
-        stream.state(image)?;
-    }
-    let container = images[0].supplement.container.as_mut();
-    let has_objects = container.is_some() || !objects.is_empty();
-    container
-        .map_or(Ok(()), |container| crate::container::files::write(container, &mut stream, is_called_off))?;
-    for object in objects {
-        stream.object(&object.image)?;
-        object.for_each_run(|offset, bytes| match is_called_off() {
-            true => Err(Error::Interrupted),
-            false => Ok(stream.data(offset, bytes)?),
-        })?;
-    }
-    for index in 0..images.len() {
-        if index > 0 || has_objects {
-            stream.process(index)?;
-        }
-        let carried = carried.get(&images[index].pid).map_or(&[][..], Vec::as_slice);
-        frozen.for_each_run_outside(images, index, carried, |run| {
-            if is_called_off() {
-                return Err(Error::Interrupted);
-            }
-            match run {
-                Run::Data { addr, bytes } => stream.data(addr, bytes)?,
-                Run::Zero { addr, len } => stream.zero(addr, len)?,
-                Run::Same { addr, len } => stream.same(addr, len)?,
-            }
-            Ok::<(), Error>(())
-        })?;
-    }
-    Ok(stream.finish()?)
-}
-
-/// Ends the processes or lets them go, after their image is safe.
-fn let_go(mut frozen: FrozenTree, arguments: &DumpArguments) -> Result<(), TraceeError> {
-    if arguments.leave_running {
-        return frozen.thaw();
-    }
-    let signal = if arguments.leave_stopped { Signal::SIGSTOP } else { Signal::SIGKILL };
-    for pid in frozen.pids() {
-        // The process is traced, so the number still belongs to it. The signal is delivered when the threads are let
-        // go.
-        kill(Pid::from_raw(pid), signal).map_err(|errno| TraceeError::kernel("kill", pid, errno))?;
-    }
-    if arguments.leave_stopped {
-        return frozen.thaw();
-    }
-    let connections = frozen.take_connections();
-    reap(&frozen.into_tids());
-    if !arguments.tcp_keep {
-        connections.abort();
-    }
-    Ok(())
-}
-
 fn tell(arguments: &DumpArguments, location: &Location, report: &Report) {
     let text = if arguments.json {
         serde_json::to_string(report).unwrap_or_default()
     } else {
         format!(
-            "process {}{} saved to {}: {} in {} pages ({} zero{}), image {}, frozen {:.1} ms, {}",
+            "process {}{} saved to {}: {} in {} pages ({} zero{}), {}image {}, frozen {:.1} ms, {}",
             report.pid,
             match report.processes {
                 1 => String::new(),
@@ -560,6 +404,10 @@ fn tell(arguments: &DumpArguments, location: &Location, report: &Report) {
                 0 => String::new(),
                 n => format!(", {n} its parent's"),
             },
+            match report.gpu_bytes {
+                0 => String::new(),
+                n => format!("{} on GPUs, ", bytes(n)),
+            },
             bytes(report.image_bytes),
             report.freeze_ms,
             report.left
@@ -570,88 +418,4 @@ fn tell(arguments: &DumpArguments, location: &Location, report: &Report) {
         Location::Stream => writeln!(std::io::stderr().lock(), "{text}"),
         Location::Directory(_) => writeln!(std::io::stdout().lock(), "{text}"),
     };
-}
-
-/// The failure for a process that could not be examined.
-pub fn not_looked_at(pid: i32, error: &InventoryError) -> Failure {
-    let what = format!("cannot look at process {pid}");
-    match error {
-        InventoryError::Gone(_) => Failure::new(FAILED, what, error, "ps lists the processes there are"),
-        InventoryError::Io { source, .. } => {
-            let next = "become the superuser: another user's process cannot be read";
-            Failure::new(place::exit_of(source), what, source, next)
-        }
-    }
-}
-
-fn blocked(arguments: &DumpArguments, blockers: &[Blocker]) -> Failure {
-    let pid = arguments.pid;
-    Failure {
-        exit: NOT_MIGRATABLE,
-        what: format!("process {pid} cannot be saved; it was not stopped"),
-        why: named(blockers),
-        // Pipes to its children are among the blockers, but do not count if the children are saved too.
-        next: match !arguments.tree && !inspect::tree::children(pid).is_empty() {
-            true => "save it with them: --tree".into(),
-            false => inspect::advice(blockers.iter().map(|blocker| blocker.kind), Rules::Standalone),
-        },
-    }
-}
-
-/// Describes the first blockers. A large family may have very many, and a screenful is enough to act on.
-pub(super) fn named(blockers: &[Blocker]) -> Vec<String> {
-    const MOST: usize = 16;
-    let mut lines: Vec<String> = blockers.iter().take(MOST).map(Blocker::to_string).collect();
-    if blockers.len() > MOST {
-        lines.push(format!("and {} more of the kind", blockers.len() - MOST));
-    }
-    lines
-}
-
-fn failure(arguments: &DumpArguments, error: &Error) -> Failure {
-    let pid = arguments.pid;
-    let what = format!("process {pid} was not saved; it runs on as before");
-    match error {
-        Error::Blocked(blockers) => {
-            // These blockers came up after the first look. Another look has better advice for each kind, such as a
-            // client of a server.
-            let seen = look(arguments).map(|found| blockers_of(pid, &found)).unwrap_or_default();
-            let blockers = if seen.is_empty() { blockers } else { &seen };
-            Failure { what, ..blocked(arguments, blockers) }
-        }
-        Error::Unrestorable(obstacles) => Failure {
-            exit: NOT_MIGRATABLE,
-            what,
-            why: named(obstacles),
-            next: "see to it that a restore can do that, or save it for another machine: --elsewhere".into(),
-        },
-        Error::Forsaken(_) => {
-            let next = "see that migd runs here, which sees to it within half a minute";
-            Failure::new(NOT_MIGRATABLE, format!("process {pid} was not saved"), error, next)
-        }
-        Error::Interrupted => Failure::new(INTERRUPTED, what, error, "start the command again"),
-        Error::Tracee(TraceeError::Died { .. }) => {
-            let what = format!("process {pid} was not saved");
-            Failure::new(FAILED, what, "it ended while it was being saved", "nothing is left to do")
-        }
-        Error::Tracee(TraceeError::Kernel { errno: nix::errno::Errno::EPERM, .. }) => {
-            let next = "become the superuser, and see kernel.yama.ptrace_scope";
-            Failure::new(REFUSED, what, error, next)
-        }
-        Error::Dump(inner) if inner.is_forbidden() => {
-            Failure::new(REFUSED, what, error, "become the superuser (CAP_CHECKPOINT_RESTORE)")
-        }
-        Error::Tracee(TraceeError::Traced { pid: traced, .. }) => match away::Away::of(*traced) {
-            // The program has left this node since the look.
-            Some(away) => Failure::new(NOT_MIGRATABLE, what, away.why(*traced), away.next(*traced)),
-            None => Failure::new(NOT_MIGRATABLE, what, error, "end the debugger, then try again"),
-        },
-        Error::Tracee(TraceeError::WontStop { .. }) => {
-            Failure::new(NOT_MIGRATABLE, what, error, "try again when the wait is over")
-        }
-        Error::Stream(_) | Error::Commit(_) => {
-            Failure::new(FAILED, what, error, "see that there is room where --to points, then try again")
-        }
-        _ => Failure::new(FAILED, what, error, "try again; migckpt inspect --pid PID tells what it has"),
-    }
 }
