@@ -1,6 +1,6 @@
 """Counts in GPU memory, and in the file `ticks`, until the file `stop` appears. Then checks all of its GPU memory, and writes `result`.
 
-It needs only libcuda.so.1, the real one or the stand-in. While the file `idle` exists, it makes no CUDA call.
+It needs only libcuda.so.1, the real one or the stand-in.
 """
 import argparse
 import ctypes
@@ -76,10 +76,9 @@ if asked.use_heap:
 
 with open("ticks", "a", buffering=1) as ticks:
     while not Path("stop").exists():
-        if not Path("idle").exists():
-            tick = int.from_bytes(load(count, 8), "little") + 1
-            store(count, tick.to_bytes(8, "little"))
-            print(tick, f"{time.time():.3f}", file=ticks)
+        tick = int.from_bytes(load(count, 8), "little") + 1
+        store(count, tick.to_bytes(8, "little"))
+        print(tick, f"{time.time():.3f}", file=ticks)
         time.sleep(0.01)
 is_whole = all(load(model + number * MIB, MIB) == weights(number) for number in range(asked.mib))
 Path("result").write_text("ok" if is_whole else "the weights have changed")

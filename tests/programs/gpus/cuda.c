@@ -177,18 +177,18 @@ static void report_use(void) {
 }
 
 static void open_devices(void) {
-    control_fd = open("/dev/nvidiactl", O_RDWR | O_CLOEXEC);
-    uvm_fd = open("/dev/nvidia-uvm", O_RDWR | O_CLOEXEC);
+    control_fd = open("/dev/nvidiactl", O_RDONLY | O_CLOEXEC);
+    uvm_fd = open("/dev/nvidia-uvm", O_RDONLY | O_CLOEXEC);
     for (int at = 0; at < gpu_count; at++) {
         char path[32];
         snprintf(path, sizeof path, "/dev/nvidia%d", gpus[at].minor);
-        gpus[at].fd = open(path, O_RDWR | O_CLOEXEC);
+        gpus[at].fd = open(path, O_RDONLY | O_CLOEXEC);
     }
 }
 
 static void map_context(void) {
-    mmap(CONTROL, PAGE, PROT_READ | PROT_WRITE, MAP_SHARED | MAP_FIXED, gpus[current].fd, 0);
-    mmap(CONTROL + PAGE, PAGE, PROT_READ | PROT_WRITE, MAP_SHARED | MAP_FIXED, uvm_fd, 0);
+    mmap(CONTROL, PAGE, PROT_READ, MAP_SHARED | MAP_FIXED, gpus[current].fd, 0);
+    mmap(CONTROL + PAGE, PAGE, PROT_READ, MAP_SHARED | MAP_FIXED, uvm_fd, 0);
     report_use();
 }
 
@@ -371,7 +371,7 @@ enum result cuMemAlloc_v2(char **start, size_t bytes) {
 enum result cuMemAllocManaged(char **start, size_t bytes, unsigned flags) {
     if (enter())
         return NOT_INITIALIZED;
-    *start = mmap(NULL, bytes, PROT_READ | PROT_WRITE, MAP_SHARED, uvm_fd, 0);
+    *start = mmap(NULL, bytes, PROT_READ, MAP_SHARED, uvm_fd, 0);
     has_managed_memory = true;
     return leave(flags ? SUCCESS : INVALID_VALUE);
 }

@@ -36,7 +36,7 @@ class Folder:
     numbers = itertools.count()
 
     def __init__(self, above: Path) -> None:
-        self.folder = above / f"job{next(self.numbers)}"
+        self.folder = above / f"job{os.getpid()}-{next(self.numbers)}"
         self.folder.mkdir()
         self.folder.chmod(0o777)
 
