@@ -14,8 +14,9 @@ use nix::libc;
 use nix::unistd::{Gid, User, getgrouplist};
 use parking_lot::Mutex;
 use queue::{
-    Claim, Cluster, CpuQuota, Followed, Gateway, Later, Members, Offer, Owner, Pulse, Stream, Table,
+    Claim, Cluster, CpuQuota, Followed, Gateway, GpuWatch, Later, Members, Offer, Owner, Pulse, Stream, Table,
 };
+use queue_api::gpus::GPU;
 use queue_api::services::ProxyState;
 use std::collections::HashMap;
 use std::ffi::CString;
@@ -37,9 +38,8 @@ const ACCOUNT_KEPT: Duration = Duration::from_secs(10);
 /// Starts the queue's part of the daemon.
 pub fn start(daemon: &Arc<Daemon>) -> anyhow::Result<()> {
     let listener = server::bind(&queue_api::client::socket_beside(&daemon.config.socket))?;
-    let gateway = daemon
-        .queue
-        .get_or_init(|| Gateway::start(daemon.config.clone(), Arc::new(Link(Arc::clone(daemon)))));
+    let gateway =
+        daemon.queue.get_or_init(|| Gateway::start(daemon.config.clone(), Arc::new(Link::new(daemon))));
     tokio::spawn(accept(Arc::clone(gateway), listener));
     Ok(())
 }
@@ -95,16 +95,21 @@ impl Owners {
     }
 }
 
-struct Link(Arc<Daemon>);
+struct Link {
+    daemon: Arc<Daemon>,
+    gpus: GpuWatch,
+}
 
-/// The number of NVIDIA devices.
-fn gpus() -> u32 {
-    std::fs::read_dir("/proc/driver/nvidia/gpus").map_or(0, |entries| entries.count() as u32)
+impl Link {
+    fn new(daemon: &Arc<Daemon>) -> Link {
+        let gpus = GpuWatch::new(daemon.config.queue.resources.get(GPU).copied());
+        Link { daemon: Arc::clone(daemon), gpus }
+    }
 }
 
 impl Cluster for Link {
     fn members(&self) -> Members {
-        let (daemon, state) = (&self.0, self.0.lock());
+        let (daemon, state) = (&self.daemon, self.daemon.lock());
         let others = state.members.up().map(|member| (member.name.clone(), member.address));
         let up: Vec<_> = others.chain([(daemon.config.name.clone(), daemon.address)]).collect();
         let known = state.members.known_names();
@@ -117,14 +122,18 @@ impl Cluster for Link {
     }
 
     fn dial(&self, address: SocketAddr) -> Later<'_, io::Result<Stream>> {
-        Box::pin(
-            async move { Ok(Box::new(self.0.peers.dial(address, PreambleKind::Queue).await?) as Stream) },
-        )
+        Box::pin(async move {
+            Ok(Box::new(self.daemon.peers.dial(address, PreambleKind::Queue).await?) as Stream)
+        })
     }
 
     fn start_launcher(&self, arguments: &[String]) -> io::Result<()> {
-        let config = &self.0.config;
-        let groups = parent_groups(config.guest_group.as_ref());
+        let config = &self.daemon.config;
+        let mut groups = parent_groups(config.guest_group.as_ref());
+        // In version 1, the rules that keep a job from the GPUs of others have a hierarchy of their own.
+        groups.extend(
+            machine::own_group("devices").filter(|group| !groups.is_empty() && !groups.contains(group)),
+        );
         let groups: Vec<String> = groups
             .iter()
             .map(|parent| format!("--group={}", parent.join(&config.job_group).display()))
@@ -140,14 +149,18 @@ impl Cluster for Link {
     }
 
     fn follow_launcher(&self, pid: i32) -> Later<'_, ()> {
-        Box::pin(watcher::follow_launcher(&self.0, pid))
+        Box::pin(watcher::follow_launcher(&self.daemon, pid))
+    }
+
+    fn find_gpus(&self) -> Later<'_, ()> {
+        Box::pin(self.gpus.start())
     }
 
     fn pulse(&self) -> Pulse {
-        let (members, mut counted) = (self.members(), self.0.config.queue.resources.clone());
-        counted.entry("gpu".into()).or_insert_with(gpus);
-        counted.retain(|_, count| *count > 0);
-        let state = self.0.lock();
+        let (members, mut counted) = (self.members(), self.daemon.config.queue.resources.clone());
+        counted.retain(|name, count| name != GPU && *count > 0);
+        let (gpus, offered_gpus) = self.gpus.current();
+        let state = self.daemon.lock();
         let own = state.own_info();
         let followed = state.jobs.all().map(|process| Followed {
             pid: process.kept.pid,
@@ -161,6 +174,7 @@ impl Cluster for Link {
                 memory: own.mem_total_bytes,
                 declared: state.declared_here(),
                 counted,
+                gpus: offered_gpus,
                 classes: own.classes,
                 is_draining: own.draining,
                 takes_guests: !own.blocked,
@@ -168,16 +182,17 @@ impl Cluster for Link {
             is_isolated: members.up.len() * 2 < members.known,
             processes: followed.collect(),
             lost: state.jobs.lost().map(|process| process.pid).collect(),
+            gpus,
         }
     }
 
     fn set_reserved(&self, cpus: u32, bytes: u64) {
-        self.0.lock().own.reserve_for_queue(cpus, bytes);
+        self.daemon.lock().own.reserve_for_queue(cpus, bytes);
     }
 
     /// A load counts when it has lasted, and ends at once.
     fn loads(&self) -> Vec<(String, f64, f64)> {
-        self.0
+        self.daemon
             .lock()
             .nodes()
             .into_iter()
@@ -186,7 +201,7 @@ impl Cluster for Link {
     }
 
     fn lease(self: Arc<Self>, claim: Claim) -> Later<'static, bool> {
-        Box::pin(async move { leases::ask(&self.0, claim).await })
+        Box::pin(async move { leases::ask(&self.daemon, claim).await })
     }
 
     fn give_address(
@@ -195,19 +210,19 @@ impl Cluster for Link {
         ip: IpAddr,
         is_again: bool,
     ) -> Later<'static, Result<(), String>> {
-        Box::pin(async move { addresses::grant_to_copy(&self.0, pid, ip, is_again).await })
+        Box::pin(async move { addresses::grant_to_copy(&self.daemon, pid, ip, is_again).await })
     }
 
     fn rehome(self: Arc<Self>, serial: u64) -> Later<'static, ()> {
-        Box::pin(async move { rehoming::queued::rebalance(&self.0, serial).await })
+        Box::pin(async move { rehoming::queued::rebalance(&self.daemon, serial).await })
     }
 
     fn set_table(&self, table: Table) {
-        self.0.services().table.send_replace(table);
+        self.daemon.services().table.send_replace(table);
     }
 
     fn proxy(&self) -> tokio::sync::watch::Receiver<ProxyState> {
-        self.0.services().state.subscribe()
+        self.daemon.services().state.subscribe()
     }
 
     fn move_job(
@@ -217,7 +232,7 @@ impl Cluster for Link {
         quota: CpuQuota,
     ) -> Later<'static, Result<(), String>> {
         Box::pin(async move {
-            let (daemon, root) = (&self.0, Caller { uid: 0, pid: 0 });
+            let (daemon, root) = (&self.daemon, Caller { uid: 0, pid: 0 });
             lookup::find_processes(daemon, root, &pid.to_string()).map_err(|error| error.to_string())?;
             let job = daemon.lock().jobs.set_quota(pid, quota).ok_or("it has ended")?;
             let what = format!("job:{job}");

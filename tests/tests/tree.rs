@@ -22,7 +22,7 @@ const ARROWS: [(&str, &[&str]); 14] = [
     ("queue", &["checkpoint", "loadsched", "queue_api", "setup"]),
     ("remote_store", &["api", "checkpoint"]),
     ("web", &["queue_api"]),
-    ("queue_api", &["api"]),
+    ("queue_api", &["api", "linux"]),
     ("setup", &["api", "cluster_key", "linux"]),
     ("api", &["loadsched"]),
 ];

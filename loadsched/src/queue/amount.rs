@@ -1,6 +1,6 @@
 //! Arithmetic of amounts. All of it saturates, since jobs outside of the queue may hold more than a node has.
 
-use super::Amount;
+use super::{Amount, KINDS};
 use std::ops::{Add, AddAssign, Sub, SubAssign};
 
 impl Amount {
@@ -19,6 +19,13 @@ impl Amount {
     /// The larger amount of each resource.
     pub fn max(self, other: Amount) -> Amount {
         self + (other - self)
+    }
+
+    /// Its CPUs and its counted resources, each of which counts as so many CPUs.
+    pub(super) fn weight(&self, weights: &[u32; KINDS]) -> u64 {
+        let counted =
+            self.counted.iter().zip(weights).map(|(&count, &weight)| u64::from(count) * u64::from(weight));
+        counted.fold(self.cpus.into(), u64::saturating_add)
     }
 
     /// Orders rooms for best fit. Counted resources come first, so that nodes with GPUs stay free for those who need them.

@@ -1,6 +1,6 @@
 //! Whose task is next: urgent ones, then by priority, then those that are overdue, then by fair share.
 
-use super::{Share, Stalls, View, Waiting};
+use super::{KINDS, Share, Stalls, View, Waiting};
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
 
@@ -37,6 +37,7 @@ pub struct Order<'a> {
     next: Vec<Option<usize>>,
     turns: BinaryHeap<Reverse<Turn>>,
     now_ms: u64,
+    weights: [u32; KINDS],
     /// The stalls of the last plan, for users of whom no task has started or stalled in this one.
     open_stalls: Stalls,
     stalls: Stalls,
@@ -67,7 +68,10 @@ impl<'a> Order<'a> {
             for task in view.running {
                 if let Some(&at) = users.get(&task.user) {
                     // A task that moves counts once.
-                    turns[at].charge(task.shares.get(usize::from(task.is_leaving)..).unwrap_or_default());
+                    turns[at].charge(
+                        task.shares.get(usize::from(task.is_leaving)..).unwrap_or_default(),
+                        &view.weights,
+                    );
                 }
             }
         }
@@ -77,6 +81,7 @@ impl<'a> Order<'a> {
             next,
             turns,
             now_ms: view.now_ms,
+            weights: view.weights,
             open_stalls: view.stalls.clone(),
             stalls: Stalls::new(),
         }
@@ -91,7 +96,7 @@ impl<'a> Order<'a> {
     pub fn start(&mut self, shares: &[Share]) {
         if let Some(mut turn) = self.turns.peek_mut() {
             self.open_stalls.remove(&self.waiting[turn.0.index].user);
-            turn.0.charge(shares);
+            turn.0.charge(shares, &self.weights);
             turn.0.age = Age::Young;
         }
     }
@@ -136,8 +141,8 @@ impl<'a> Order<'a> {
 }
 
 impl Turn {
-    fn charge(&mut self, shares: &[Share]) {
-        let cpus: u64 = shares.iter().map(|share| u64::from(share.amount.cpus)).sum();
+    fn charge(&mut self, shares: &[Share], weights: &[u32; KINDS]) {
+        let cpus = shares.iter().map(|share| share.amount.weight(weights)).fold(0, u64::saturating_add);
         self.used = self.used.saturating_add(cpus.saturating_mul(HELD_MS));
     }
 }

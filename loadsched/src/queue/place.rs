@@ -66,50 +66,73 @@ impl<'a> Demand<'a> {
     }
 
     fn cpus_per_rank(&self) -> u32 {
-        self.shape.cpus_per_rank.max(1)
+        self.shape.cpus_per_rank.max(u32::from(self.shape.cpus_per_node == 0))
+    }
+
+    /// The CPUs of so many ranks on one node.
+    fn cpus(&self, ranks: u32) -> u32 {
+        ranks.saturating_mul(self.cpus_per_rank()).saturating_add(self.shape.cpus_per_node)
+    }
+
+    /// The memory of so many ranks on so many nodes, unless the task takes all that its nodes have.
+    fn memory(&self, ranks: u64, nodes: u64) -> u64 {
+        let Shape { cpus_per_node, memory_per_node, memory_per_cpu, memory_per_rank, .. } = *self.shape;
+        let with_cpus =
+            |bytes: u64, cpus: u32| bytes.saturating_add(memory_per_cpu.saturating_mul(cpus.into()));
+        let of_nodes =
+            with_cpus(if memory_per_node == u64::MAX { 0 } else { memory_per_node }, cpus_per_node);
+        let of_ranks = with_cpus(memory_per_rank, self.cpus_per_rank());
+        of_nodes.saturating_mul(nodes).saturating_add(of_ranks.saturating_mul(ranks))
     }
 
     /// The CPUs and the memory that any placement takes at least.
     pub fn least(&self) -> (u64, u64) {
-        let cpus = self.ranks.saturating_mul(self.cpus_per_rank().into());
-        let memory = match self.shape.memory_per_node {
-            u64::MAX => 0,
-            each => each
-                .saturating_mul(self.least_nodes.into())
-                .saturating_add(self.shape.memory_per_cpu.saturating_mul(cpus)),
-        };
-        (cpus, memory)
+        let nodes = u64::from(self.least_nodes);
+        let of_ranks = self.ranks.saturating_mul(self.cpus_per_rank().into());
+        let cpus = of_ranks.saturating_add(nodes * u64::from(self.shape.cpus_per_node));
+        (cpus, if self.shape.memory_per_node == u64::MAX { 0 } else { self.memory(self.ranks, nodes) })
     }
 
     /// The amount that so many ranks take of a node.
     pub fn amount(&self, node: usize, ranks: u32) -> Amount {
         let (shape, total) = (self.shape, &self.nodes[node].total);
-        let cpus = ranks.saturating_mul(self.cpus_per_rank());
-        let memory = match shape.memory_per_node {
-            u64::MAX => total.memory,
-            each => each.saturating_add(shape.memory_per_cpu.saturating_mul(cpus.into())),
+        let counted = |kind: usize| {
+            shape.counted[kind].saturating_add(shape.counted_per_rank[kind].saturating_mul(ranks))
         };
-        Amount { cpus: if shape.is_exclusive { total.cpus } else { cpus }, memory, counted: shape.counted }
+        Amount {
+            cpus: if shape.is_exclusive { total.cpus } else { self.cpus(ranks) },
+            memory: if shape.memory_per_node == u64::MAX {
+                total.memory
+            } else {
+                self.memory(ranks.into(), 1)
+            },
+            counted: std::array::from_fn(counted),
+        }
     }
 
     /// How many ranks a node takes with this much room.
     #[inline]
     pub fn capacity(&self, node: usize, room: &Amount) -> u32 {
-        if room.cpus < self.cpus_per_rank().saturating_mul(self.least_per_node)
+        if room.cpus < self.cpus(self.least_per_node)
             || self.allowed.get(node) != Some(&true)
             || !self.nodes[node].is_open
             || !self.amount(node, self.least_per_node).fits(room)
         {
             return 0;
         }
-        let spare = match self.shape.memory_per_node {
-            u64::MAX => room.memory,
-            each => room.memory - each,
+        let shape = self.shape;
+        let mut ranks = u64::from(self.most_per_node);
+        let mut limit = |room: u64, per_node: u64, per_rank: u64| {
+            ranks = room.saturating_sub(per_node).checked_div(per_rank).map_or(ranks, |most| ranks.min(most));
         };
-        let by_memory = spare.checked_div(self.shape.memory_per_cpu).unwrap_or(u64::MAX);
-        let cpus = by_memory.min(room.cpus.into()) as u32;
-        let ranks = (cpus / self.cpus_per_rank()).min(self.most_per_node);
-        if ranks < self.least_per_node { 0 } else { ranks }
+        limit(room.cpus.into(), shape.cpus_per_node.into(), self.cpus_per_rank().into());
+        limit(room.memory, self.memory(0, 1), self.memory(1, 0));
+        for ((&room, &per_node), &per_rank) in
+            room.counted.iter().zip(&shape.counted).zip(&shape.counted_per_rank)
+        {
+            limit(room.into(), per_node.into(), per_rank.into());
+        }
+        if ranks < self.least_per_node.into() { 0 } else { ranks as u32 }
     }
 
     /// Whether it fits on nodes with this much room each.

@@ -27,7 +27,7 @@ pub struct Node {
     pub is_open: bool,
 }
 
-/// What one task needs.
+/// What one task needs. A *rank* is the unit that is placed: to the queue's server it may be a GPU with the processes that share it.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash)]
 pub struct Shape {
     /// The number of ranks. Absent: `ranks_per_node`, or else one, on each node.
@@ -36,14 +36,20 @@ pub struct Shape {
     pub nodes: Option<(u32, u32)>,
     /// The most ranks on one node.
     pub ranks_per_node: Option<u32>,
-    /// CPUs of each rank.
+    /// CPUs of each rank. 0 counts as 1, unless there are `cpus_per_node`.
     pub cpus_per_rank: u32,
+    /// Further CPUs on each node.
+    pub cpus_per_node: u32,
     /// Memory on each node, bytes. `u64::MAX`: all that the node has.
     pub memory_per_node: u64,
     /// Further memory for each CPU of its ranks, bytes.
     pub memory_per_cpu: u64,
+    /// Further memory for each rank, bytes.
+    pub memory_per_rank: u64,
     /// Counted resources on each node.
     pub counted: [u32; KINDS],
+    /// Further ones for each rank.
+    pub counted_per_rank: [u32; KINDS],
     /// It takes all CPUs of its nodes.
     pub is_exclusive: bool,
 }
@@ -130,6 +136,8 @@ pub struct View<'a> {
     pub limits: &'a [Limit],
     /// What users have used.
     pub usage: &'a Usage,
+    /// As how many CPUs each counted resource counts for fair share.
+    pub weights: [u32; KINDS],
     /// That of the last [`Plan`].
     pub stalls: &'a Stalls,
 }
@@ -178,7 +186,7 @@ pub enum Growth {
     Never,
 }
 
-/// Each user's use of CPUs, which counts half after each [`Usage::HALF_LIFE_MS`].
+/// Each user's use of CPUs and of what [`View::weights`] counts as CPUs. It counts half after each [`Usage::HALF_LIFE_MS`].
 #[derive(Debug, Clone, Default)]
 pub struct Usage(HashMap<u32, (f64, u64)>);
 

@@ -28,7 +28,7 @@ pub struct LauncherLink {
 
 impl LauncherLink {
     pub fn new(config: &Config, cluster: Arc<dyn Cluster>) -> LauncherLink {
-        let socket = config.run_dir.join("launcher-1");
+        let socket = config.run_dir.join("launcher-2");
         let arguments = vec![
             format!("--socket={}", socket.display()),
             format!("--node={}", config.name),
@@ -87,7 +87,7 @@ async fn serve(cluster: Arc<dyn Cluster>, mut stream: UnixStream) {
     let (to_launcher, outgoing) = mpsc::unbounded_channel();
     let pid = stream.peer_cred().ok().and_then(|launcher| launcher.pid()).unwrap_or(0);
     // A launcher takes no run before its first pulse.
-    cluster.follow_launcher(pid).await;
+    tokio::join!(cluster.follow_launcher(pid), cluster.find_gpus());
     let follows = async {
         loop {
             sleep(FOLLOW_EVERY).await;
@@ -97,7 +97,8 @@ async fn serve(cluster: Arc<dyn Cluster>, mut stream: UnixStream) {
     let pulses = async {
         // The daemon measures the node a moment after its start.
         while let pulse = cluster.pulse()
-            && (pulse.offer.memory == 0 || to_launcher.send(FromDaemon::Pulse(pulse.clone())).is_ok())
+            && (pulse.offer.memory == 0
+                || to_launcher.send(FromDaemon::Pulse(Box::new(pulse.clone()))).is_ok())
         {
             sleep(Duration::from_millis(if pulse.offer.memory == 0 { 20 } else { 1000 })).await;
         }

@@ -6,12 +6,14 @@
 //! | `server`, `store` | in one daemon | has all jobs, in memory and in the database, and orders their starts |
 //! | [`launcher`] | as a process on each node | is the parent of the jobs there |
 //! | [`Runs`] | in each daemon | asks its launcher when jobs get other homes |
+//! | [`GpuWatch`] | in each daemon | finds the node's GPUs, and polls their use and health |
 //! | `link` | | what these tell each other |
 
 #![forbid(unsafe_code)]
 
 mod evacuation;
 mod gateway;
+mod gpus;
 pub mod launcher;
 mod launcher_link;
 mod link;
@@ -20,6 +22,7 @@ mod store;
 
 pub use evacuation::{Hold, Runs};
 pub use gateway::Gateway;
+pub use gpus::{GpuWatch, NodeGpus};
 pub use launcher::{make_cpu_group, scratch_prefix};
 pub use link::{Arrival, Claim, Departure, Listed, NO_OTHER_NODE, Pool, Processes, Table};
 pub use link::{CpuQuota, Followed, Offer, Owner, Pulse, Stream, read as read_frame, write as write_frame};
@@ -52,6 +55,8 @@ pub trait Cluster: Send + Sync {
     fn start_launcher(&self, arguments: &[String]) -> io::Result<()>;
     /// Has noted what the jobs of the launcher with this PID leave on the node. This may be asked again.
     fn follow_launcher(&self, pid: i32) -> Later<'_, ()>;
+    /// Waits until the node's GPUs are known, or for some seconds.
+    fn find_gpus(&self) -> Later<'_, ()>;
     /// The state of this node.
     fn pulse(&self) -> Pulse;
     /// Notes the CPUs and the bytes of this node that the queue has reserved.

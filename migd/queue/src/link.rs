@@ -3,6 +3,8 @@
 //! The server connects to the launcher of each node, through that node's daemon. A launcher keeps the end of a run until the server
 //! has it on disk, and tells all that it has when a server connects. So either side can die at any moment.
 
+use crate::gpus::NodeGpus;
+use queue_api::gpus::{GpuEntry, GpuUse};
 use queue_api::services::{Health, ProxyState, Route, ServiceSpec};
 use queue_api::{Exit, Launch, Placement, Spec, StepEntry, frame};
 use serde::de::DeserializeOwned;
@@ -131,8 +133,10 @@ pub struct Offer {
     pub memory: u64,
     /// The memory that jobs of `mosrun` have declared there, bytes.
     pub declared: u64,
-    /// Its counted resources.
+    /// Its counted resources, without GPUs.
     pub counted: BTreeMap<String, u32>,
+    /// Its GPUs, also those that are out of service.
+    pub gpus: Vec<GpuEntry>,
     /// Its classes.
     pub classes: Vec<String>,
     /// It takes no new jobs.
@@ -165,11 +169,13 @@ pub struct Pulse {
     pub processes: Vec<Followed>,
     /// The PIDs of processes that have just been lost with their hosts.
     pub lost: Vec<i32>,
+    /// See [`NodeGpus`].
+    pub gpus: NodeGpus,
 }
 
 #[derive(Debug, Serialize, Deserialize)]
 pub enum FromDaemon {
-    Pulse(Pulse),
+    Pulse(Box<Pulse>),
     /// The move of this process is over, or it has its address.
     Moved(i32, Result<(), String>),
     /// Whether the request for a lease with this number is granted.
@@ -368,6 +374,7 @@ pub struct End {
     pub ran_ms: u64,
     pub cpu_ms: u64,
     pub peak_bytes: u64,
+    pub gpu_use: GpuUse,
     pub note: Option<String>,
     pub steps: Vec<StepEntry>,
 }

@@ -3,6 +3,7 @@
 use api::NodeInfo;
 use api::events::Event;
 use api::traffic::Traffic;
+use queue_api::gpus::GpuEntry;
 use queue_api::services::{Listing, ServiceEntry};
 use queue_api::{NodeEntry, Overview};
 use std::collections::BTreeMap;
@@ -216,6 +217,37 @@ pub(crate) fn add_queue(text: &mut String, overview: Option<&Overview>) {
     };
     of_counted("queue_resources", "Counted resources that a node offers.", |(_, all)| all);
     of_counted("queue_resources_reserved", "Counted resources that are reserved.", |(reserved, _)| reserved);
+    add_gpus(text, nodes);
+}
+
+/// Adds the GPUs of the nodes that are up. A figure that a driver does not report has no sample.
+fn add_gpus(text: &mut String, nodes: &[NodeEntry]) {
+    let mut of_gpus = |name, help, value: fn(&GpuEntry) -> Option<f64>| {
+        let of_gpu = |node: &NodeEntry, gpu: &GpuEntry| {
+            let (id, number) = (&gpu.id, gpu.id.number.to_string());
+            Some(sample(
+                &[("node", &node.name), ("gpu", &number), ("type", &id.kind), ("uuid", &id.uuid)],
+                value(gpu)?,
+            ))
+        };
+        let up = nodes.iter().filter(|node| node.is_up);
+        family(
+            text,
+            name,
+            "gauge",
+            help,
+            up.flat_map(|node| node.gpus.iter().filter_map(|gpu| of_gpu(node, gpu))),
+        );
+    };
+    of_gpus("queue_gpu_healthy", "Whether a GPU is in service.", |gpu| Some(gpu.fault.is_none().into()));
+    of_gpus("queue_gpu_reserved", "Whether a job holds a GPU.", |gpu| Some(gpu.task.is_some().into()));
+    of_gpus("queue_gpu_busy_ratio", "The part of the time in which a GPU computes.", |gpu| {
+        Some(f64::from(gpu.busy_percent?) / 100.0)
+    });
+    of_gpus("queue_gpu_memory_bytes", "The memory of a GPU.", |gpu| Some(gpu.memory?.1 as f64));
+    of_gpus("queue_gpu_memory_used_bytes", "The memory of a GPU that is in use.", |gpu| {
+        Some(gpu.memory?.0 as f64)
+    });
 }
 
 /// Adds the cluster's services, the requests of this node's proxy, and the flows of this home's jobs.

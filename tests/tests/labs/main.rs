@@ -12,6 +12,7 @@ extern crate systest;
 mod cluster;
 mod features;
 mod files;
+mod gpus;
 mod identity;
 mod io;
 mod memory;

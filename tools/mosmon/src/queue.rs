@@ -4,6 +4,7 @@ use api::{ApiError, ErrorKind};
 use command_line::arguments::Socket;
 use command_line::output;
 use command_line::quantity::bytes_short;
+use queue_api::gpus::GpuEntry;
 use queue_api::{Entry, Filter, NodeEntry, Opening, Overview, Request, Response, State, client, frame};
 use std::io;
 use std::os::unix::net::UnixStream;
@@ -80,6 +81,12 @@ impl View {
         self.overview.nodes.iter().map(|node| node_row(node, &self.overview.server)).collect()
     }
 
+    /// The GPUs of the nodes from this one on.
+    pub fn gpus(&self, first_node: usize) -> Vec<Vec<String>> {
+        let nodes = self.overview.nodes.iter().skip(first_node);
+        nodes.flat_map(|node| node.gpus.iter().map(|gpu| gpu.cells(node))).collect()
+    }
+
     /// The lines of jobs that contain this text.
     pub fn jobs(&self, filter: &str) -> Vec<Vec<String>> {
         let wanted = filter.to_lowercase();
@@ -90,7 +97,10 @@ impl View {
     /// All of it as text.
     pub fn text(&self) -> String {
         let nodes = output::table(&NODE_HEADINGS, &self.nodes());
-        format!("{}\n\n{nodes}\n{}", self.sums(), output::table(&JOB_HEADINGS, &self.jobs("")))
+        let gpus = self.gpus(0);
+        let gpus =
+            if gpus.is_empty() { String::new() } else { output::table(&GpuEntry::HEADINGS, &gpus) + "\n" };
+        format!("{}\n\n{nodes}\n{gpus}{}", self.sums(), output::table(&JOB_HEADINGS, &self.jobs("")))
     }
 }
 

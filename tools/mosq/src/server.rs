@@ -138,6 +138,9 @@ pub fn memory_of(entry: &Entry) -> u64 {
     match entry.memory {
         Some(queue_api::Memory::PerNode(bytes @ 1..)) => bytes.saturating_mul(entry.nodes.into()),
         Some(queue_api::Memory::PerCpu(bytes)) => bytes.saturating_mul(entry.cpus.into()),
+        Some(queue_api::Memory::PerGpu(bytes)) if entry.shares.is_empty() => {
+            bytes.saturating_mul(entry.gpus.into())
+        }
         _ => entry.shares.iter().map(|share| share.memory).sum(),
     }
 }

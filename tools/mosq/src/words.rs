@@ -42,7 +42,9 @@ pub fn reason(reason: Reason) -> (&'static str, &'static str) {
             "larger nodes",
             "its nodes could not take it even if they were idle; `mosq update` asks for less",
         ),
-        Reason::NodesDown => ("nodes", "the nodes that could take it are down or drained"),
+        Reason::NodesDown => {
+            ("nodes", "the nodes that could take it are down or drained, or their GPUs are out of service")
+        }
         Reason::Recovery => ("recovery", "the queue has restarted, and a node has not yet told what it runs"),
     }
 }

@@ -117,7 +117,16 @@ impl Cluster {
         });
         let (running, waiting): (Vec<_>, Vec<_>) = (running.collect(), waiting.collect());
         let Cluster { now_ms, ref nodes, ref usage, ref stalls, .. } = *self;
-        look(&View { now_ms, nodes, running: &running, waiting: &waiting, limits: &limits, usage, stalls })
+        look(&View {
+            now_ms,
+            nodes,
+            running: &running,
+            waiting: &waiting,
+            limits: &limits,
+            usage,
+            weights: [16; KINDS],
+            stalls,
+        })
     }
 
     /// Decides, and carries the plan out.

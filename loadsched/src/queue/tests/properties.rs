@@ -28,12 +28,16 @@ prop_compose! {
         ranks_per_node in maybe(0.2, 1..4u32),
         (cpus_per_rank, gib, per_cpu) in (1..4u32, 0..4u64, 0..2u64),
         rare in 0..15,
+        per_gpu in 0..12,
     ) -> Shape {
         Shape {
             ranks,
             nodes: nodes.map(|(least, more)| (least, least + more)),
             ranks_per_node,
-            cpus_per_rank,
+            cpus_per_rank: if per_gpu == 0 { 0 } else { cpus_per_rank },
+            cpus_per_node: if per_gpu < 2 { cpus_per_rank } else { 0 },
+            memory_per_rank: if per_gpu == 2 { GIB } else { 0 },
+            counted_per_rank: amount(0, 0, u32::from(per_gpu < 3)).counted,
             memory_per_node: if rare == 0 { u64::MAX } else { gib * GIB },
             memory_per_cpu: per_cpu * GIB,
             counted: amount(0, 0, u32::from(rare == 1)).counted,
@@ -68,8 +72,8 @@ fn taken(shape: &Shape, node: &Node, ranks: u32) -> Option<Amount> {
         Some(_) => shape.ranks_per_node.is_none_or(|most| ranks <= most),
         None => ranks == shape.ranks_per_node.unwrap_or(1),
     };
-    let cpus = ranks * shape.cpus_per_rank;
-    let for_cpus = shape.memory_per_cpu * u64::from(cpus);
+    let cpus = ranks * shape.cpus_per_rank + shape.cpus_per_node;
+    let for_cpus = shape.memory_per_cpu * u64::from(cpus) + shape.memory_per_rank * u64::from(ranks);
     let (memory, least) = match shape.memory_per_node {
         u64::MAX => (node.total.memory, for_cpus),
         each => (each + for_cpus, 0),
@@ -77,7 +81,7 @@ fn taken(shape: &Shape, node: &Node, ranks: u32) -> Option<Amount> {
     let amount = Amount {
         cpus: if shape.is_exclusive { node.total.cpus } else { cpus },
         memory,
-        counted: shape.counted,
+        counted: std::array::from_fn(|kind| shape.counted[kind] + ranks * shape.counted_per_rank[kind]),
     };
     (is_allowed && node.is_open && cpus <= amount.cpus && least <= memory).then_some(amount)
 }

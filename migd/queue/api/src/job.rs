@@ -1,5 +1,6 @@
 //! What a user submits, and where it runs. [`Spec`] and [`Launch`] are stored as JSON, so their fields keep their names.
 
+use crate::gpus::{GPU, GpuId, GpuNeeds};
 use crate::{Indices, Text};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -75,7 +76,9 @@ pub struct Resources {
     pub memory: Option<Memory>,
     /// Counted resources on each node, such as `gpu`.
     pub counted: BTreeMap<String, u32>,
-    /// It has all CPUs of its nodes.
+    /// What else it asks of GPUs.
+    pub gpus: GpuNeeds,
+    /// It has all CPUs and GPUs of its nodes.
     pub exclusive: bool,
     /// The time limit, s. Absent: the queue's default.
     pub time_secs: Option<u64>,
@@ -95,6 +98,8 @@ pub enum Memory {
     PerNode(u64),
     /// For each CPU.
     PerCpu(u64),
+    /// For each GPU that it asks for.
+    PerGpu(u64),
 }
 
 /// The tasks of an array: `1-200%20`.
@@ -236,6 +241,25 @@ pub struct Share {
     pub memory: u64,
     /// The numbers of its counted resources, from 0: `gpu` → `[2, 3]`.
     pub counted: BTreeMap<String, Vec<u32>>,
+    /// The identities of the GPUs among these, in the same order.
+    #[serde(default)]
+    pub gpus: Vec<GpuId>,
+}
+
+impl Share {
+    /// The number of its GPUs.
+    pub fn gpu_count(&self) -> u32 {
+        self.counted.get(GPU).map_or(0, |numbers| numbers.len() as u32)
+    }
+
+    /// Replaces its GPUs.
+    pub fn set_gpus(&mut self, gpus: Vec<GpuId>) {
+        self.counted.remove(GPU);
+        if !gpus.is_empty() {
+            self.counted.insert(GPU.into(), gpus.iter().map(|gpu| gpu.number).collect());
+        }
+        self.gpus = gpus;
+    }
 }
 
 /// One start of a task.
@@ -259,4 +283,6 @@ pub struct Placement {
     pub gid: u32,
     /// The address of the node whose network its program, or the command of its allocation, has.
     pub address: Option<std::net::IpAddr>,
+    /// The time of this start, Unix time in ms.
+    pub started_ms: u64,
 }

@@ -8,6 +8,7 @@
 
 pub mod client;
 pub mod frame;
+pub mod gpus;
 mod indices;
 mod job;
 pub mod journal;

@@ -1,5 +1,6 @@
 //! What the queue tells of jobs, nodes and use. `--json` prints these structures.
 
+use crate::gpus::{GpuEntry, GpuUse};
 use crate::{Array, Launch, Memory, Share, Spec, Target};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -58,7 +59,7 @@ pub enum Reason {
     ArrayLimit,
     /// Its user or group has reached a limit of its queue.
     Limit,
-    /// The nodes that could take it are down or drained.
+    /// The nodes that could take it are down or drained, or their GPUs are out of service.
     NodesDown,
     /// The nodes that it may use could not take it even if nothing ran there.
     TooLarge,
@@ -126,6 +127,8 @@ pub struct Entry {
     pub reason: Option<Reason>,
     /// The CPUs that it has, or the least that it needs.
     pub cpus: u32,
+    /// The GPUs that it has, or the least that it needs.
+    pub gpus: u32,
     /// The nodes that it has, or the least that it needs.
     pub nodes: u32,
     /// The memory that it has asked for, or the queue's default.
@@ -148,6 +151,8 @@ pub struct Entry {
     pub cpu_ms: u64,
     /// The sum of its peaks of memory on its nodes, bytes.
     pub peak_bytes: u64,
+    /// What its finished runs have used of their GPUs.
+    pub gpu_use: GpuUse,
     /// How it has ended.
     pub exit: Option<Exit>,
     /// The user who has cancelled it.
@@ -271,6 +276,10 @@ pub struct Sum {
     pub cpu_ms: u64,
     /// The largest peak of memory, bytes.
     pub peak_bytes: u64,
+    /// Their GPUs times their run times, ms.
+    pub reserved_gpu_ms: u64,
+    /// Their time of computing on GPUs, and the largest peak of GPU memory.
+    pub gpu_use: GpuUse,
 }
 
 /// The queues and the nodes.
@@ -326,8 +335,10 @@ pub struct NodeEntry {
     pub cpus: (u32, u32),
     /// Memory, bytes.
     pub memory: (u64, u64),
-    /// Counted resources.
+    /// Counted resources. GPUs that are out of service are left out.
     pub counted: BTreeMap<String, (u32, u32)>,
+    /// Its GPUs.
+    pub gpus: Vec<GpuEntry>,
     /// Its classes.
     pub classes: Vec<String>,
 }

@@ -2,6 +2,7 @@
 
 use crate::{Exit, Text};
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
 
 /// The ranks of one step that one launcher starts.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
@@ -20,6 +21,8 @@ pub struct Step {
     pub umask: u32,
     /// For each rank, its number and its further variables.
     pub ranks: Vec<(u32, Vec<Text>)>,
+    /// The GPUs of ranks, as places among those of the share. A rank that is not named here gets all.
+    pub gpus: BTreeMap<u32, Vec<u32>>,
     /// The ranks get terminals of so many rows and columns, instead of pipes.
     pub terminal: Option<(u16, u16)>,
 }

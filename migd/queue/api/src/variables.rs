@@ -3,6 +3,7 @@
 //! Every job gets those that begin with `MOSQ_`. They hold all that a step needs, so that it starts without the queue's server:
 //! see [`Inside`]. A job of Slurm or Grid Engine also gets the variables that its scripts and MPI libraries read.
 
+use crate::gpus::GpuId;
 use crate::pattern::{self, Values};
 use crate::{Dialect, Launch, Memory, Placement, Share, Spec, TaskId, Text};
 use api::node_list;
@@ -15,6 +16,9 @@ pub const ARCHITECTURE: &str = if cfg!(target_arch = "aarch64") { "lx-arm64" } e
 
 /// The variable to which the starter of a process adds its PID.
 pub const OWN_PID: &str = "SLURM_TASK_PID=";
+
+/// Slurm counts a job without a time limit as one that ends after a year, s.
+const UNLIMITED_SECS: u64 = 365 * 86_400;
 
 /// A list of `NAME=VALUE`.
 #[derive(Debug, Default)]
@@ -101,6 +105,9 @@ impl Task<'_> {
         all.set("MOSQ_NODES", Vec::from_iter(self.names()).join(","));
         all.set("MOSQ_RANKS", self.each(|share| share.ranks).sum::<u32>());
         all.set("MOSQ_SHARES", Vec::from_iter(shares).join(","));
+        let has_gpus = placement.shares.iter().any(|share| !share.gpus.is_empty());
+        let gpus = placement.shares.iter().map(|share| gpus_of(share, spec.resources.gpus.kind.as_deref()));
+        all.set_some("MOSQ_GPUS", has_gpus.then(|| Vec::from_iter(gpus).join(",")));
         all.set("MOSQ_SHARED", u8::from(placement.is_shared));
         all.set("MOSQ_SUBMIT_NODE", &placement.submit_node);
         all.set_some("MOSQ_ADDRESS", placement.address);
@@ -125,7 +132,8 @@ impl Task<'_> {
         all.set("SLURM_JOB_NUM_NODES SLURM_NNODES", placement.shares.len());
         all.set("SLURM_JOB_CPUS_PER_NODE", repeated(self.each(|share| share.cpus)));
         // Without a number of ranks, MPI libraries may start one on each CPU.
-        let has_ranks = needs.ranks.or(needs.ranks_per_node).is_some();
+        let follows_gpus = needs.gpus.per_rank.or(needs.gpus.ranks_per_gpu).is_some();
+        let has_ranks = needs.ranks.or(needs.ranks_per_node).is_some() || follows_gpus;
         let places = placement.shares.iter().map(|share| match has_ranks {
             true => share.ranks,
             false => (share.cpus / needs.cpus_per_rank.unwrap_or(1).max(1)).max(1),
@@ -137,8 +145,12 @@ impl Task<'_> {
         match needs.memory {
             Some(Memory::PerNode(bytes)) => all.set("SLURM_MEM_PER_NODE", bytes.div_ceil(1 << 20)),
             Some(Memory::PerCpu(bytes)) => all.set("SLURM_MEM_PER_CPU", bytes.div_ceil(1 << 20)),
+            Some(Memory::PerGpu(bytes)) => all.set("SLURM_MEM_PER_GPU", bytes.div_ceil(1 << 20)),
             None => {}
         }
+        let started = placement.started_ms / 1000;
+        all.set("SLURM_JOB_START_TIME", started);
+        all.set("SLURM_JOB_END_TIME", started + needs.time_secs.unwrap_or(UNLIMITED_SECS));
         all.set_bytes("SLURM_SUBMIT_DIR", &launch.submit_folder);
         all.set("SLURM_SUBMIT_HOST", &placement.submit_node);
         all.set_some("SLURM_RESTART_COUNT", Some(placement.restarts).filter(|count| *count > 0));
@@ -158,9 +170,12 @@ impl Task<'_> {
         all.set("SLURM_NODE_ALIASES", "(null)");
         all.set_slurm_node(at, share);
         all.set("SLURM_PROCID SLURM_LOCALID SLURM_GTIDS", 0);
-        if let Some(gpus) = share.counted.get("gpu") {
-            all.set("SLURM_GPUS_ON_NODE", gpus.len());
-            all.set("SLURM_JOB_GPUS", Vec::from_iter(gpus.iter().map(u32::to_string)).join(","));
+        if !share.gpus.is_empty() {
+            all.set("SLURM_GPUS_ON_NODE", share.gpus.len());
+            all.set(
+                "SLURM_JOB_GPUS",
+                Vec::from_iter(share.gpus.iter().map(|it| it.number.to_string())).join(","),
+            );
         }
     }
 
@@ -207,6 +222,22 @@ impl Task<'_> {
     }
 }
 
+/// The GPUs of a share for its steps: `2:h200+3:h200`. If the type that the job has asked for is a class of the node, they all have that.
+fn gpus_of(share: &Share, asked: Option<&str>) -> String {
+    let class = asked.filter(|asked| !share.gpus.iter().any(|gpu| gpu.kind.eq_ignore_ascii_case(asked)));
+    let gpus = share.gpus.iter().map(|gpu| format!("{}:{}", gpu.number, class.unwrap_or(&gpu.kind)));
+    Vec::from_iter(gpus).join("+")
+}
+
+/// Reads the result of [`gpus_of`].
+fn read_gpus(text: &str) -> Option<Vec<GpuId>> {
+    let gpu = |text: &str| {
+        let (number, kind) = text.split_once(':')?;
+        Some(GpuId { number: number.parse().ok()?, kind: kind.into(), ..GpuId::default() })
+    };
+    text.split_terminator('+').map(gpu).collect()
+}
+
 /// A figure for each node, as Slurm writes them: `2(x3),1`.
 pub fn repeated(figures: impl IntoIterator<Item = u32>) -> String {
     let figures = Vec::from_iter(figures);
@@ -226,11 +257,11 @@ pub fn host_file(placement: &Placement, spec: &Spec) -> String {
 
 /// Whether a variable of this name describes the job or step that has it. It would be stale in a job that this one submits.
 pub fn describes_a_job(name: &[u8]) -> bool {
-    const BEGINNINGS: &str = "MOSQ_ SGE_O_ SGE_STD SGE_TASK_ SLURM_ARRAY_ SLURM_CPUS_ SLURM_JOB SLURM_MEM_PER_ \
+    const BEGINNINGS: &str = "MOSQ_ SGE_O_ SGE_STD SGE_TASK_ SLURM_ARRAY_ SLURM_CPUS_ SLURM_GPU SLURM_JOB SLURM_MEM_PER_ \
         SLURM_NODE SLURM_NTASKS SLURM_STEP SLURM_SUBMIT_ SLURM_TASK SLURM_TOPOLOGY_";
     const NAMES: &str = "ARC CUDA_VISIBLE_DEVICES ENVIRONMENT HOSTNAME JOB_ID JOB_NAME JOB_SCRIPT NHOSTS NQUEUES \
-        NSLOTS PE PE_HOSTFILE QUEUE REQUEST RESTARTED SGE_ACCOUNT SGE_ARCH SGE_CELL SGE_CWD_PATH SGE_JOB_SPOOL_DIR \
-        SLURMD_NODENAME SLURM_CLUSTER_NAME SLURM_EXPORT_ENV SLURM_GPUS_ON_NODE SLURM_GTIDS SLURM_LAUNCH_NODE_IPADDR \
+        NSLOTS PE PE_HOSTFILE QUEUE REQUEST RESTARTED ROCR_VISIBLE_DEVICES SGE_ACCOUNT SGE_ARCH SGE_CELL SGE_CWD_PATH SGE_JOB_SPOOL_DIR \
+        SLURMD_NODENAME SLURM_CLUSTER_NAME SLURM_EXPORT_ENV SLURM_GTIDS SLURM_LAUNCH_NODE_IPADDR \
         SLURM_LOCALID SLURM_NNODES SLURM_NPROCS SLURM_OPEN_MODE SLURM_PRIO_PROCESS SLURM_PROCID SLURM_RESTART_COUNT \
         SLURM_UMASK TMPDIR";
     BEGINNINGS.split(' ').any(|beginning| name.starts_with(beginning.as_bytes()))
@@ -240,7 +271,8 @@ pub fn describes_a_job(name: &[u8]) -> bool {
 /// What a process knows of the task in which it runs.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Inside {
-    /// Its shares have only their nodes, ranks and CPUs, and its user has only a name and no group.
+    /// Its shares have only their nodes, ranks, CPUs, and the numbers and types of their GPUs. Its user has only a name, and the time
+    /// of its start is unknown.
     pub placement: Placement,
     /// The job's name.
     pub name: String,
@@ -257,16 +289,21 @@ impl Inside {
             Some(Share { node: fields.next()?.into(), ranks, cpus, ..Share::default() })
         };
         let number = |name| variable(name)?.parse::<u32>().ok();
+        let mut shares: Vec<Share> = variable("MOSQ_SHARES")?.split(',').map(share).collect::<Option<_>>()?;
+        for (share, gpus) in shares.iter_mut().zip(variable("MOSQ_GPUS").unwrap_or_default().split(',')) {
+            share.set_gpus(read_gpus(gpus)?);
+        }
         let placement = Placement {
             number: variable("MOSQ_NUMBER")?.parse().ok()?,
             task: TaskId { job: variable("MOSQ_JOB")?.parse().ok()?, index: number("MOSQ_INDEX") },
             restarts: number("MOSQ_RESTARTS").unwrap_or_default(),
-            shares: variable("MOSQ_SHARES")?.split(',').map(share).collect::<Option<_>>()?,
+            shares,
             submit_node: variable("MOSQ_SUBMIT_NODE")?,
             is_shared: number("MOSQ_SHARED")? == 1,
             user: (0, variable("MOSQ_USER").unwrap_or_default()),
             gid: 0,
             address: variable("MOSQ_ADDRESS").and_then(|text| text.parse().ok()),
+            started_ms: 0,
         };
         Some(Inside {
             placement,
@@ -284,16 +321,20 @@ mod tests {
     fn placement() -> Placement {
         let share =
             |node: &str, ranks| Share { node: node.into(), ranks, cpus: 2 * ranks, ..Share::default() };
+        let mut with_gpus = share("n2", 2);
+        with_gpus
+            .set_gpus([1, 3].map(|number| GpuId { number, kind: "t4".into(), ..GpuId::default() }).into());
         Placement {
             task: TaskId { job: 12, index: Some(4) },
             number: 15,
             restarts: 1,
-            shares: vec![share("n1", 2), share("n2", 2), share("big", 1)],
+            shares: vec![share("n1", 2), with_gpus, share("big", 1)],
             submit_node: "login".into(),
             is_shared: true,
             user: (0, "ann".into()),
             gid: 0,
             address: Some([10, 0, 0, 1].into()),
+            started_ms: 0,
         }
     }
 
@@ -327,7 +368,7 @@ mod tests {
     #[test]
     fn each_dialect_has_its_own_and_none_is_passed_on() {
         let slurm = "SLURM_JOBID=15 SLURM_NODELIST=n[1-2],big SLURM_TASKS_PER_NODE=2(x2),1 SLURM_NTASKS=5 \
-            SLURM_NODEID=1 SLURM_ARRAY_JOB_ID=12 SLURM_ARRAY_TASK_STEP=2";
+            SLURM_NODEID=1 SLURM_JOB_GPUS=1,3 SLURM_JOB_END_TIME=31536000 SLURM_ARRAY_JOB_ID=12 SLURM_ARRAY_TASK_STEP=2";
         let grid_engine =
             "JOB_ID=12 NSLOTS=10 SGE_TASK_ID=4 SGE_STDERR_PATH=/d/o12.4 PE_HOSTFILE=/h RESTARTED=1";
         for (dialect, wanted) in [(Dialect::Slurm, slurm), (Dialect::GridEngine, grid_engine)] {

@@ -1,10 +1,12 @@
 //! The control groups of runs, in version 1 or 2 (cgroups(7)). A group holds a run to its CPUs, counts its CPU time and its memory,
-//! and knows all of its processes.
+//! knows all of its processes, and keeps them from the GPUs of others.
 //!
 //! The kernel's limit on memory is only a brake, well above the reservation: it makes processes wait, and kills none. The launcher
 //! reads what they use, and asks for more.
 
+use linux::control_groups::devices::{CharDevice, DeviceFilter, FilterError};
 use std::cell::{Cell, RefCell};
+use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::io;
 use std::os::unix::fs::FileExt;
@@ -35,6 +37,7 @@ pub struct Group {
     /// The file with its CPU time, and that time when the run began, µs.
     clock: (File, u64),
     limits: Cell<Limits>,
+    devices: RefCell<DeviceFilter>,
 }
 
 fn members(folder: &Path) -> Vec<i32> {
@@ -105,7 +108,7 @@ impl Groups {
         Ok(Groups { tops, made: Cell::new(0), idle: RefCell::default() })
     }
 
-    /// A group without processes.
+    /// A group without processes. It may still deny the devices that it denied to its last run.
     pub fn take(&self, limits: Limits) -> io::Result<Group> {
         let mut idle = self.idle.borrow_mut();
         if let Some(at) = idle.iter().position(|group| group.limits.get() == limits) {
@@ -125,7 +128,8 @@ impl Groups {
         let clock =
             folders.iter().find(has_clock).and_then(|folder| either(folder, ["cpuacct.usage", "cpu.stat"]));
         let clock = File::open(clock.ok_or_else(|| io::Error::other("no control group counts CPU time"))?)?;
-        let group = Group { folders, entrances, clock: (clock, 0), limits: Cell::new(None) };
+        let devices = RefCell::new(DeviceFilter::of(&folders));
+        let group = Group { folders, entrances, clock: (clock, 0), limits: Cell::new(None), devices };
         group.write("memory.oom_control", "1");
         group.limit(limits);
         Ok(group)
@@ -172,6 +176,11 @@ impl Group {
             self.write(names[0], &quota);
             self.write(names[1], &brake);
         }
+    }
+
+    /// Denies exactly these devices, also while the group has processes.
+    pub fn deny_devices(&self, denied: &BTreeSet<CharDevice>) -> Result<(), FilterError> {
+        self.devices.borrow_mut().deny(denied)
     }
 
     pub fn members(&self) -> Vec<i32> {

@@ -9,12 +9,14 @@
 //! | `program`, `place` | the start of a run's first process, and what it shares with those ranks |
 //! | `homes` | runs that leave for another home, or come from one |
 //! | `copy`, `health`, `checkpoints` | a run that is the copy of a service: its lease, its checks, and its checkpoints |
+//! | `gpus` | the GPUs that a run may open, and its use of them |
 //! | `notice` | what a job is told of its end |
 //! | `spawn`, `group`, `tree`, `files` | their processes, control groups and files |
 
 mod checkpoints;
 mod copy;
 mod files;
+mod gpus;
 mod group;
 mod health;
 mod homes;
@@ -32,6 +34,7 @@ pub use group::make_cpu_group;
 
 pub use spawn::gate;
 
+use crate::gpus::NodeGpus;
 use crate::link::{
     self, Caller, Cause, End, Followed, FromDaemon, Held, Order, Owner, Part, Pulse, Report, RunOrder,
     RunReport,
@@ -43,7 +46,7 @@ use group::Groups;
 use queue_api::services::ProxyState;
 use queue_api::step::{FromRanks, Step};
 use run::Run;
-use std::cell::{Cell, RefCell};
+use std::cell::{Cell, Ref, RefCell};
 use std::collections::{BTreeMap, HashMap};
 use std::io;
 use std::path::PathBuf;
@@ -214,7 +217,7 @@ impl Launcher {
         let (daemon, outgoing) = mpsc::unbounded_channel();
         self.is_outdated.set(self.daemon.replace(Some(daemon)).is_some());
         let ended = link::exchange(stream, outgoing, |message| match message {
-            FromDaemon::Pulse(pulse) => self.take_pulse(pulse),
+            FromDaemon::Pulse(pulse) => self.take_pulse(*pulse),
             FromDaemon::Leased(number, is_granted) => self.leases.answer(number, is_granted),
             FromDaemon::Proxy(state) => {
                 self.proxy.replace(state.clone());
@@ -236,6 +239,11 @@ impl Launcher {
         }
         let used = self.runs.borrow().iter().map(|(serial, slot)| (*serial, slot.used_bytes)).collect();
         self.send(Report::Alive(pulse.offer.clone(), used));
+        for place in self.runs.borrow().values().filter_map(|slot| slot.place.upgrade()) {
+            let mut gpus = place.gpus.borrow_mut();
+            gpus.confine(&pulse.gpus, &place.group);
+            gpus.sample(&pulse.gpus, &place.group);
+        }
         self.pulse.replace(Some(pulse));
         self.started.notify_waiters();
     }
@@ -425,8 +433,10 @@ impl Launcher {
         self.runs.borrow().get(&serial)?.place.upgrade()
     }
 
-    fn has_gpus(&self) -> bool {
-        self.pulse.borrow().as_ref().is_some_and(|pulse| pulse.offer.counted.contains_key("gpu"))
+    /// The node's GPUs as of the last pulse.
+    fn gpus(&self) -> Ref<'_, NodeGpus> {
+        static NONE: NodeGpus = NodeGpus { all: BTreeMap::new(), are_assumed: false, processes: Vec::new() };
+        Ref::map(self.pulse.borrow(), |pulse| pulse.as_ref().map_or(&NONE, |pulse| &pulse.gpus))
     }
 
     /// What the daemon knows of these processes.

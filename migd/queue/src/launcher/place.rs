@@ -1,8 +1,11 @@
 //! What a run shares with its steps: the control group, the scratch folder, the ranks, and the variables that they all get.
 
+use super::Launcher;
 use super::files::Scratch;
+use super::gpus::RunGpus;
 use super::group::Group;
 use crate::link::Work;
+use queue_api::variables::Variables;
 use queue_api::{Exit, Share, StepEntry, Text, journal};
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeSet;
@@ -12,6 +15,7 @@ use std::rc::Rc;
 pub struct Place {
     pub work: Rc<Work>,
     pub group: Group,
+    pub gpus: RefCell<RunGpus>,
     pub scratch: Scratch,
     pub steps: Steps,
     /// See [`crate::link::Processes`].
@@ -19,14 +23,13 @@ pub struct Place {
 }
 
 /// The variables that the launcher gives to all processes of a share.
-pub fn own_variables(scratch: &Scratch, share: &Share, has_gpus: bool) -> Vec<Text> {
+pub fn own_variables(scratch: &Scratch, share: &Share) -> Vec<Text> {
     let list = |numbers: &Vec<u32>| numbers.iter().map(u32::to_string).collect::<Vec<_>>().join(",");
-    let gpus = share.counted.get("gpu").map(list).or(has_gpus.then(String::new));
     let name = |kind: &str| kind.replace(|letter: char| !letter.is_ascii_alphanumeric(), "_").to_uppercase();
     let counted =
         share.counted.iter().map(|(kind, numbers)| format!("MOSQ_RESOURCE_{}={}", name(kind), list(numbers)));
-    let all = counted.chain(gpus.map(|gpus| format!("CUDA_VISIBLE_DEVICES={gpus}")));
-    all.map(Text::from)
+    counted
+        .map(Text::from)
         .chain(["TMPDIR", journal::FOLDER].map(|name| {
             Text([name.as_bytes(), b"=", scratch.folder.as_os_str().as_encoded_bytes()].concat())
         }))
@@ -40,6 +43,16 @@ pub fn threads_variable(share: &Share) -> Text {
 }
 
 impl Place {
+    /// The variables that select GPUs for a process of a share: those at these places of the share, or else all.
+    pub fn gpu_variables(&self, launcher: &Launcher, share: &Share, places: Option<&[u32]>) -> Vec<Text> {
+        let mut all = Variables::default();
+        if let Some(selector) = self.gpus.borrow().selector(&launcher.gpus()) {
+            let is_guest = share.node != launcher.node;
+            selector.select(if is_guest { Some(&[]) } else { places }, &mut all);
+        }
+        all.0
+    }
+
     /// What is new in the run's journal.
     pub fn new_steps(&self) -> Option<Vec<StepEntry>> {
         let mut offset = self.steps.read.get();

@@ -42,7 +42,8 @@ pub fn start(launcher: &Launcher, place: &Place, part: &Part, copy: Option<&Copy
     );
     let share = &placement.shares[part.share];
     let threads = threads_variable(share);
-    let mut own = own_variables(scratch, share, launcher.has_gpus());
+    let mut own = own_variables(scratch, share);
+    own.extend(place.gpu_variables(launcher, share, None));
     own.extend(copy.into_iter().flat_map(Copy::variables));
 
     let files = [

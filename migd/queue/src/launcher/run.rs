@@ -2,6 +2,7 @@
 
 use super::copy::Copy;
 use super::files::Scratch;
+use super::gpus::RunGpus;
 use super::group::Limits;
 use super::place::{Place, Steps};
 use super::spawn::{Child, ChildEnd};
@@ -58,9 +59,12 @@ impl Run {
     ) -> io::Result<Run> {
         launcher.check_account(&work.owner, &part.placement.submit_node)?;
         let group = launcher.groups.take(limits(&part, &launcher.node))?;
+        let here = part.placement.shares.iter().find(|share| share.node == launcher.node);
+        let gpus = RunGpus::new(here.map_or(&[], |share| &share.gpus), &launcher.gpus(), &group);
         let place = Rc::new(Place {
             work,
             group,
+            gpus: gpus.map_err(io::Error::other)?.into(),
             scratch,
             steps: Steps::default(),
             port: copy.as_ref().map(|copy| copy.port()),
@@ -417,6 +421,7 @@ impl Run {
         self.place.steps.kill();
         self.place.group.empty().await;
         self.end.steps = self.place.all_steps();
+        self.end.gpu_use = self.place.gpus.borrow().used();
         let dialect = self.place.work.launch.dialect;
         let notice =
             notice::of(&self.end, &self.part.placement, dialect, self.is_cancelled, has_failed).join("\n");

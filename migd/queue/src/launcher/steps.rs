@@ -149,14 +149,15 @@ pub fn start(place: &Rc<Place>, part: &Part, launcher: &Rc<Launcher>, step: Step
         Some((_, share)) => {
             quota.cpus = share.cpus;
             let threads = [threads_variable(share)];
-            let own = own_variables(&place.scratch, share, launcher.has_gpus());
+            let own = own_variables(&place.scratch, share);
             let unique: BTreeMap<_, _> =
                 step.ranks.iter().map(|(number, variables)| (*number, variables)).collect();
             unique.into_iter().try_for_each(|(number, variables)| {
+                let gpus = place.gpu_variables(&launcher, share, step.gpus.get(&number).map(Vec::as_slice));
                 let rank = Rank::start(
                     &place,
                     &step,
-                    &[&threads, &step.environment, variables, &own],
+                    &[&threads, &step.environment, variables, &own, &gpus],
                     step.node != launcher.node,
                 );
                 let rank = rank.map_err(|error| error.to_string())?;

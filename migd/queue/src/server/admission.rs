@@ -42,7 +42,8 @@ fn check_sizes(spec: &Spec) -> Result<(), ApiError> {
         .chain(&resources.classes)
         .chain(&resources.on)
         .chain(&resources.not_on)
-        .chain(resources.counted.keys());
+        .chain(resources.counted.keys())
+        .chain(&resources.gpus.kind);
     if texts.any(|text| text.len() > MAX_TEXT || text.contains(char::is_control)) {
         return Err(wrong(
             format!("a name, an account or a comment has control characters, or more than {MAX_TEXT} bytes"),
@@ -69,6 +70,9 @@ fn check_sizes(spec: &Spec) -> Result<(), ApiError> {
             "each is 1 at least, and each node needs a task",
         ));
     }
+    resources
+        .bundles()
+        .map_err(|conflict| wrong(conflict.to_string(), "change or leave out one of these options"))?;
     if spec.array.as_ref().is_some_and(|array| array.indices.is_empty())
         || resources.time_secs > Some(MAX_SECS)
     {
@@ -184,6 +188,7 @@ impl Server {
         let memory = match least.memory {
             Some(Memory::PerNode(bytes)) => bytes.saturating_mul(least.nodes.into()),
             Some(Memory::PerCpu(bytes)) => bytes.saturating_mul(least.cpus.into()),
+            Some(Memory::PerGpu(bytes)) => bytes.saturating_mul(least.gpus.into()),
             None => 0,
         };
         let some = |count: u32, noun: &str| format!("{count} {noun}{}", if count == 1 { "" } else { "s" });
@@ -224,13 +229,9 @@ impl Server {
                 "submit it on that node, or in a folder that the setting `shared` names",
             ),
             false => {
-                let counted = job
-                    .spec
-                    .resources
-                    .counted
-                    .iter()
-                    .map(|(name, count)| format!(", {name}:{count}"))
-                    .collect::<String>();
+                let resources = &job.spec.resources;
+                let counted: String =
+                    resources.devices().iter().map(|device| format!(", {device}")).collect();
                 refused(
                     format!("the nodes that it may use cannot give it {needs}{counted}"),
                     "see `mosq nodes`, and ask for less",

@@ -34,7 +34,7 @@ fn amount(service: &Service) -> Amount {
     let memory = match service.record.job.spec.resources.memory {
         Some(Memory::PerNode(bytes)) => bytes,
         Some(Memory::PerCpu(bytes)) => bytes.saturating_mul(cpus.max(1).into()),
-        None => 0,
+        Some(Memory::PerGpu(_)) | None => 0,
     };
     Amount { cpus, memory, ..Amount::default() }
 }

@@ -32,7 +32,7 @@ impl Server {
             expected_ms: room_at_ms.zip(not_before_ms).map(|(one, other)| one.max(other)),
             cpus: shares.iter().map(|share| share.amount.cpus).sum(),
             nodes: shares.len() as u32,
-            shares: shares.iter().map(|share| self.named_share(share)).collect(),
+            shares: shares.iter().map(|share| self.named_share(record, share)).collect(),
             ..entry
         })
     }

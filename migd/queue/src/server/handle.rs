@@ -52,11 +52,8 @@ pub(super) fn inherit(store: &mut Store) -> Result<Option<Inheritance>> {
     for id in needed.difference(&unfinished) {
         all.extend(store.job(*id)?);
     }
-    let mut usage = Usage::default();
-    for (at_ms, uid, cpu_ms) in store.reservations(now_ms().saturating_sub(8 * Usage::HALF_LIFE_MS))? {
-        usage.add(uid, cpu_ms as f64, at_ms);
-    }
-    Ok(Some(Inheritance { meta, jobs: all, usage, services: store.services()? }))
+    let reservations = store.reservations(now_ms().saturating_sub(8 * Usage::HALF_LIFE_MS))?;
+    Ok(Some(Inheritance { meta, jobs: all, reservations, services: store.services()? }))
 }
 
 impl Handle {

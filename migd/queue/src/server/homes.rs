@@ -55,10 +55,12 @@ impl Server {
         let ([share], resources) = (&run.shares[..], &job.record.spec.resources) else {
             return Err("it runs on several nodes".into());
         };
+        let task = job.live.get(&run.index).ok_or("it has ended")?;
+        let has_devices = task.shares.iter().any(|share| !share.counted.is_empty());
         let ties = [
             (job.record.is_allocation, "it runs in the foreground"),
             (!job.record.is_shared, "its folder or its output is in no shared folder"),
-            (!resources.counted.is_empty(), "it has devices"),
+            (has_devices, "it has devices"),
         ];
         ties.into_iter().try_for_each(|(holds, why)| if holds { Err(why) } else { Ok(()) })?;
         if job.record.copy.is_some() {
@@ -194,11 +196,12 @@ impl Server {
             (task.serial, task.next_home, task.shares[0].node) = (next.serial, None, name.clone());
             (task.home, task.lost_home, task.cpu_ms) = (name, None, task.cpu_ms + left.cpu_ms);
             task.peak_bytes = task.peak_bytes.max(left.peak_bytes);
+            task.gpu_use = task.gpu_use.then(left.gpu_use);
         });
         let record = &self.jobs.get(id)?.record;
         let (user, account) = (record.owner.name.clone(), record.spec.account.clone());
         let (cpu_ms, peak_bytes) = (left.cpu_ms, left.peak_bytes);
-        let sum = Sum { user, account, tasks: 0, reserved_cpu_ms: 0, cpu_ms, peak_bytes };
+        let sum = Sum { user, account, cpu_ms, peak_bytes, gpu_use: left.gpu_use, ..Sum::default() };
         self.disk.batch.add_usage(self.now_ms, record.owner.uid, sum);
         self.disk.then(Then::Forget(home, serial));
         self.disk.hurry();

@@ -33,10 +33,11 @@ pub struct Jobs {
 }
 
 fn line_of(job: &JobRecord) -> Line {
-    let Resources { classes, on, not_on, counted, .. } = &job.spec.resources;
+    let Resources { classes, on, not_on, counted, gpus, .. } = &job.spec.resources;
+    let devices = (Vec::from_iter(counted.keys()), job.spec.resources.asks_for_gpus(), &gpus.kind);
     let (home, width) =
         ((!job.is_shared).then_some(&job.submit_node), job.entry(&Indices::default()).cpus.checked_ilog2());
-    let kind = (job.owner.uid, job.queue(), classes, on, not_on, Vec::from_iter(counted.keys()), home, width);
+    let kind = (job.owner.uid, job.queue(), classes, on, not_on, devices, home, width);
     BuildHasherDefault::<DefaultHasher>::default().hash_one(kind)
 }
 

@@ -8,6 +8,7 @@
 //! | `admission`, `forecast`, `requests`, `actions` | what users ask |
 //! | `schedule` | asks [`loadsched::queue`] what starts, moves and is parked |
 //! | `runs`, `reports` | tasks that run, and what launchers tell of them |
+//! | `gpus` | which GPUs a task gets, and which are in service |
 //! | `homes` | runs that get another home |
 //! | `services`, `service_requests`, `copies` | the state of services, what users ask of them, and how their copies are kept running |
 
@@ -18,6 +19,7 @@ mod copies;
 mod disk;
 mod forecast;
 mod frames;
+mod gpus;
 mod handle;
 mod homes;
 mod job;
@@ -35,6 +37,7 @@ mod simulation;
 pub use handle::{Dial, Handle};
 
 use crate::link::{Order, Owner, Report, Serial};
+use crate::store::Reservation;
 use crate::store::Stored;
 use crate::store::records::{Environment, Meta, ServiceRecord};
 use disk::{Disk, Then, Written};
@@ -115,6 +118,7 @@ pub struct Rules {
     default_queue: String,
     node_timeout_ms: u64,
     kill_wait_secs: u64,
+    gpu_weight: u32,
 }
 
 impl Rules {
@@ -131,7 +135,13 @@ impl Rules {
             default_queue,
             node_timeout_ms: settings.node_timeout.as_millis() as u64,
             kill_wait_secs: settings.kill_wait.as_secs(),
+            gpu_weight: settings.gpu_weight,
         }
+    }
+
+    /// What reservations of CPUs and GPUs count for fair share, in CPUs times ms.
+    fn charge(&self, cpu_ms: u64, gpu_ms: u64) -> f64 {
+        cpu_ms as f64 + f64::from(self.gpu_weight) * gpu_ms as f64
     }
 
     /// The jobs of a queue that is no longer in the settings follow the rules of the default one.
@@ -145,7 +155,7 @@ pub struct Inheritance {
     meta: Meta,
     /// The jobs that have not ended, and those on which they depend.
     jobs: Vec<Stored>,
-    usage: Usage,
+    reservations: Vec<Reservation>,
     services: Vec<ServiceRecord>,
 }
 
@@ -171,7 +181,11 @@ pub struct Server {
 
 impl Server {
     fn new(rules: Rules, inheritance: Inheritance, disk: impl FnOnce(Meta) -> Disk, now_ms: u64) -> Server {
-        let Inheritance { meta, jobs, usage, services } = inheritance;
+        let Inheritance { meta, jobs, reservations, services } = inheritance;
+        let mut usage = Usage::default();
+        for Reservation { hour_ms, uid, cpu_ms, gpu_ms } in reservations {
+            usage.add(uid, rules.charge(cpu_ms, gpu_ms), hour_ms);
+        }
         let mut server = Server {
             rules,
             now_ms,

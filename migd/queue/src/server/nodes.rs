@@ -1,9 +1,11 @@
 //! The nodes as the server knows them. A node keeps its place for as long as the server lives.
 
+use super::gpus;
 use crate::link::{Offer, Order};
 use crate::store::records::JobRecord;
 use loadsched::queue::{self as order, Amount, KINDS, Shape};
-use queue_api::{Memory, Resources};
+use queue_api::gpus::{GPU, GpuEntry, GpuId};
+use queue_api::{Memory, Resources, Share};
 use setup::config::NamedQueue;
 use std::collections::{BTreeMap, BTreeSet};
 use tokio::sync::mpsc::UnboundedSender;
@@ -71,8 +73,8 @@ impl Node {
         self.link.iter().zip([order]).for_each(|(link, order)| drop(link.send(order)));
     }
 
-    fn has_class(&self, class: &String) -> bool {
-        self.offer.as_ref().is_some_and(|offer| offer.classes.contains(class))
+    pub fn has_class(&self, class: &str) -> bool {
+        self.offer.as_ref().is_some_and(|offer| offer.classes.iter().any(|own| own == class))
     }
 
     pub fn is_in(&self, queue: &NamedQueue) -> bool {
@@ -81,13 +83,14 @@ impl Node {
 
     /// Whether a job's wishes and its queue let it run here.
     pub fn suits(&self, job: &JobRecord, queue: &NamedQueue) -> bool {
-        let Resources { classes, on, not_on, counted, .. } = &job.spec.resources;
+        let Resources { classes, on, not_on, gpus, .. } = &job.spec.resources;
         // A guest that opens a device comes home.
         let has_its_files =
-            job.is_shared || self.name == job.submit_node || counted.values().all(|count| *count == 0);
+            job.is_shared || self.name == job.submit_node || !job.spec.resources.asks_for_devices();
         self.is_in(queue)
             && has_its_files
             && classes.iter().all(|class| self.has_class(class))
+            && gpus.kind.as_ref().is_none_or(|kind| self.gpus().iter().any(|gpu| self.serves(&gpu.id, kind)))
             && (on.is_empty() || on.contains(&self.name))
             && !not_on.contains(&self.name)
     }
@@ -118,28 +121,75 @@ impl Nodes {
             u64::from(std::mem::replace(&mut self.all[node].is_on_disk, is_on_disk) != is_on_disk);
     }
 
-    pub fn set_offer(&mut self, node: usize, offer: Offer) {
+    /// Returns whether the node's GPUs or their types have changed, so that those of the runs must be counted anew.
+    pub fn set_offer(&mut self, node: usize, offer: Offer) -> bool {
         for kind in offer.counted.keys() {
             self.learn_kind(kind);
         }
         let before = self.all[node].offer.as_ref();
-        self.version += u64::from(
-            before.is_none_or(|it| (&it.classes, it.takes_guests) != (&offer.classes, offer.takes_guests)),
-        );
+        let has_changed =
+            before.is_none_or(|it| (&it.classes, it.takes_guests) != (&offer.classes, offer.takes_guests));
+        let is_same = |(old, new): (&GpuEntry, &GpuEntry)| (&old.id, old.fault) == (&new.id, new.fault);
+        let old_gpus = self.all[node].gpus();
+        let have_gpus_changed = old_gpus.len() != offer.gpus.len()
+            || !old_gpus.iter().zip(&offer.gpus).all(is_same)
+            || (has_changed && !offer.gpus.is_empty());
+        if have_gpus_changed {
+            self.learn_kind(GPU);
+            gpus::mixed_kinds(&offer.gpus).for_each(|kind| self.learn_kind(&gpus::resource_of(kind)));
+        }
+        self.version += u64::from(has_changed || have_gpus_changed);
         self.all[node].offer = Some(offer);
+        have_gpus_changed
     }
 
-    pub fn learn_kind(&mut self, kind: &String) {
-        if !self.kinds.contains(kind) && self.kinds.len() < KINDS {
-            self.kinds.push(kind.clone());
+    pub fn learn_kind(&mut self, kind: &str) {
+        if self.kind(kind).is_none() && self.kinds.len() < KINDS {
+            self.kinds.push(kind.into());
         }
     }
 
-    /// Counted resources by their places. `None`: no node has one of them.
-    pub fn counted<'a>(&self, by_name: impl IntoIterator<Item = (&'a String, u32)>) -> Option<[u32; KINDS]> {
+    /// The place of a counted resource in an [`Amount`].
+    pub fn kind(&self, name: &str) -> Option<usize> {
+        self.kinds.iter().position(|kind| kind == name)
+    }
+
+    /// The counted resources of a node, or of a share of it, by their places: these GPUs, and the others by their names.
+    fn count<'a>(
+        &self,
+        node: &Node,
+        gpus: impl Iterator<Item = &'a GpuId> + Clone,
+        other: impl Fn(&str) -> Option<u32>,
+    ) -> [u32; KINDS] {
+        let count = |name: &String| match gpus::kind_of(name) {
+            Some(kind) => gpus.clone().filter(|gpu| node.serves(gpu, kind)).count() as u32,
+            None if name == GPU => gpus.clone().count() as u32,
+            None => other(name).unwrap_or(0),
+        };
+        std::array::from_fn(|at| self.kinds.get(at).map_or(0, count))
+    }
+
+    /// The counted resources that a share holds of its node. A GPU that is out of service counts neither here nor in the node's total.
+    pub fn held(&self, node: usize, share: &Share) -> [u32; KINDS] {
+        let node = &self.all[node];
+        let gpus = share.gpus.iter().filter(|gpu| node.is_in_service(gpu));
+        self.count(node, gpus, |name| Some(share.counted.get(name)?.len() as u32))
+    }
+
+    /// So many GPUs of a type as counted resources. `None`: they cannot be counted, as there are too many kinds or no GPUs.
+    fn counted_gpus(&self, kind: Option<&str>, count: u32) -> Option<[u32; KINDS]> {
         let mut counted = [0; KINDS];
-        for (name, count) in by_name.into_iter().filter(|(_, count)| *count > 0) {
-            counted[self.kinds.iter().position(|kind| kind == name)?] = count;
+        if count == 0 {
+            return Some(counted);
+        }
+        counted[self.kind(GPU)?] = count;
+        let Some(kind) = kind.map(str::to_ascii_lowercase) else { return Some(counted) };
+        match self.kind(&gpus::resource_of(&kind)) {
+            Some(at) => counted[at] = count,
+            None if self.all.iter().any(|node| gpus::mixed_kinds(node.gpus()).any(|it| it == kind)) => {
+                return None;
+            }
+            None => {}
         }
         Some(counted)
     }
@@ -149,38 +199,52 @@ impl Nodes {
         self.kinds.iter().zip(amount.counted).filter(|(_, count)| *count > 0)
     }
 
-    /// What a task needs. `None`: no node has one of its counted resources.
+    /// What a task needs. The scheduler places its [bundles](queue_api::gpus::Bundles) as ranks. `None`: no node has one of its counted
+    /// resources.
     pub fn shape(&self, resources: &Resources) -> Option<Shape> {
-        let (memory_per_node, memory_per_cpu) = match resources.memory {
-            Some(Memory::PerNode(0)) => (u64::MAX, 0),
-            Some(Memory::PerNode(bytes)) => (bytes, 0),
-            Some(Memory::PerCpu(bytes)) => (0, bytes),
-            None => (0, 0),
-        };
-        Some(Shape {
-            ranks: resources.ranks,
-            nodes: resources.nodes,
-            ranks_per_node: resources.ranks_per_node,
-            cpus_per_rank: resources.cpus_per_rank.unwrap_or(1),
-            memory_per_node,
-            memory_per_cpu,
-            counted: self.counted(resources.counted.iter().map(|(name, count)| (name, *count)))?,
+        let (bundles, kind) = (resources.bundles().ok()?, resources.gpus.kind.as_deref());
+        let mut shape = Shape {
+            ranks: bundles.count,
+            nodes: bundles.nodes,
+            ranks_per_node: bundles.most_per_node,
+            cpus_per_rank: bundles.each.cpus,
+            cpus_per_node: bundles.per_node.cpus,
+            counted: self.counted_gpus(kind, bundles.per_node.gpus)?,
+            counted_per_rank: self.counted_gpus(kind, bundles.each.gpus)?,
             is_exclusive: resources.exclusive,
-        })
+            ..Shape::default()
+        };
+        for (name, count) in resources.counted.iter().filter(|(name, count)| *name != GPU && **count > 0) {
+            shape.counted[self.kind(name)?] = *count;
+        }
+        match resources.memory {
+            Some(Memory::PerNode(0)) => shape.memory_per_node = u64::MAX,
+            Some(Memory::PerNode(bytes)) => shape.memory_per_node = bytes,
+            Some(Memory::PerCpu(bytes)) => shape.memory_per_cpu = bytes,
+            Some(Memory::PerGpu(bytes)) => {
+                shape.memory_per_node = bytes.saturating_mul(bundles.per_node.gpus.into()).min(u64::MAX - 1);
+                shape.memory_per_rank = bytes.saturating_mul(bundles.each.gpus.into());
+            }
+            None => {}
+        }
+        Some(shape)
     }
 
     /// The nodes, for decisions.
     pub fn view(&self) -> Vec<order::Node> {
-        let of_offer = |node: &Node, offer: &Offer| order::Node {
-            total: Amount {
-                cpus: offer.cpus,
-                memory: offer.memory,
-                counted: std::array::from_fn(|at| {
-                    self.kinds.get(at).and_then(|kind| offer.counted.get(kind)).map_or(0, |count| *count)
-                }),
-            },
-            outside: Amount { memory: offer.declared, ..Amount::default() },
-            is_open: node.is_ready() && !offer.is_draining,
+        self.view_with(|gpu| gpu.fault.is_none())
+    }
+
+    /// The nodes with these of their GPUs.
+    fn view_with(&self, counts: fn(&GpuEntry) -> bool) -> Vec<order::Node> {
+        let of_offer = |node: &Node, offer: &Offer| {
+            let gpus = offer.gpus.iter().filter(|gpu| counts(gpu)).map(|gpu| &gpu.id);
+            let counted = self.count(node, gpus, |name| offer.counted.get(name).copied());
+            order::Node {
+                total: Amount { cpus: offer.cpus, memory: offer.memory, counted },
+                outside: Amount { memory: offer.declared, ..Amount::default() },
+                is_open: node.is_ready() && !offer.is_draining,
+            }
         };
         self.all
             .iter()
@@ -201,10 +265,10 @@ impl Nodes {
         self.all.iter().map(is_allowed).collect()
     }
 
-    /// Whether a job would fit if nothing else ran. It may, as long as a node has not told what it has.
+    /// Whether a job would fit if nothing else ran and all GPUs were well. It may, as long as a node has not told what it has.
     pub fn could_take(&self, job: &JobRecord, queue: &NamedQueue, unfit: &BTreeSet<String>) -> bool {
         let nodes: Vec<_> = self
-            .view()
+            .view_with(|_| true)
             .into_iter()
             .map(|node| order::Node { is_open: true, outside: Amount::default(), ..node })
             .collect();

@@ -2,7 +2,7 @@
 
 use super::Server;
 use super::disk::Then;
-use crate::link::{Cause, End, Held, Order, Report, RunOrder, RunReport, Serial};
+use crate::link::{Cause, End, Held, Offer, Order, Report, RunOrder, RunReport, Serial};
 use queue_api::{State, StepEntry, journal};
 
 impl Server {
@@ -10,12 +10,12 @@ impl Server {
         self.nodes[node].heard_ms = self.now_ms;
         match report {
             Report::Hello(offer, held) => {
-                self.nodes.set_offer(node, offer);
+                self.take_offer(node, offer);
                 self.compare(node, held);
                 (self.has_news, self.services.has_news) = (true, true);
             }
             Report::Alive(offer, used) => {
-                self.nodes.set_offer(node, offer);
+                self.take_offer(node, offer);
                 for (serial, bytes) in used {
                     self.note_used(serial, bytes);
                 }
@@ -44,6 +44,12 @@ impl Server {
                 self.runs.entry(serial).and_modify(|run| (run.can_park, run.is_ending) = (false, false));
                 self.change_task(serial, |task| task.note = Some(format!("it cannot be saved: {why}")));
             }
+        }
+    }
+
+    fn take_offer(&mut self, node: usize, offer: Offer) {
+        if self.nodes.set_offer(node, offer) {
+            self.recount_gpus();
         }
     }
 

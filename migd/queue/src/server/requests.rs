@@ -7,6 +7,7 @@ use super::{Answer, Client, Server};
 use crate::error;
 use crate::store::is_chosen;
 use api::{ApiError, ErrorKind};
+use queue_api::gpus::GPU;
 use queue_api::{
     Action, Change, Condition, Dependency, Details, Entry, Filter, Indices, MAX_ARRAY, NodeEntry, Overview,
     QueueEntry, Request, Response, Target, TaskId,
@@ -259,9 +260,13 @@ impl Server {
             queue.pending += job.waiting.len() + job.blocked.len() + returning;
             queue.running += job.live.len() as u64 - returning;
         }
-        let mut nodes: Vec<NodeEntry> = (self.nodes.iter().zip(self.reserved()))
-            .map(|(node, reserved)| {
-                let offer = node.offer.clone().unwrap_or_default();
+        let mut nodes: Vec<NodeEntry> = (self.nodes.iter().zip(self.reserved()).enumerate())
+            .map(|(place, (node, reserved))| {
+                let mut offer = node.offer.clone().unwrap_or_default();
+                if !offer.gpus.is_empty() {
+                    let in_service = offer.gpus.iter().filter(|gpu| gpu.fault.is_none()).count();
+                    offer.counted.insert(GPU.into(), in_service as u32);
+                }
                 let of_kind = |name: &String| {
                     self.nodes.named(&reserved).find(|(kind, _)| *kind == name).map_or(0, |(_, count)| count)
                 };
@@ -277,6 +282,7 @@ impl Server {
                         .iter()
                         .map(|(name, count)| (name.clone(), (of_kind(name), *count)))
                         .collect(),
+                    gpus: self.gpu_entries(place),
                     classes: offer.classes,
                 }
             })

@@ -2,11 +2,13 @@
 
 use super::Server;
 use super::disk::Then;
+use super::gpus;
 use super::homes::NextHome;
 use super::nodes::Nodes;
 use crate::link::{Cause, End, Order, Part, RunOrder, Serial, Work};
 use crate::store::records::{JobRecord, TaskRecord};
 use loadsched::queue::{self as order, Amount};
+use queue_api::gpus::{GPU, GpuUse};
 use queue_api::{Exit, Placement, Response, Share, State, Sum, node_order};
 use std::collections::BTreeMap;
 
@@ -44,17 +46,16 @@ impl Run {
     fn of(job: &JobRecord, index: u32, task: &TaskRecord, nodes: &mut Nodes, now_ms: u64) -> Run {
         let mut share = |share: &Share| {
             share.counted.keys().for_each(|kind| nodes.learn_kind(kind));
-            let counted =
-                nodes.counted(share.counted.iter().map(|(kind, numbers)| (kind, numbers.len() as u32)));
-            let amount =
-                Amount { cpus: share.cpus, memory: share.memory, counted: counted.unwrap_or_default() };
-            order::Share { node: nodes.place(&share.node, now_ms), ranks: share.ranks, amount }
+            let node = nodes.place(&share.node, now_ms);
+            let amount = Amount { cpus: share.cpus, memory: share.memory, counted: nodes.held(node, share) };
+            order::Share { node, ranks: share.ranks, amount }
         };
         let shares: Vec<_> = task.shares.iter().map(&mut share).collect();
         let others = shares.iter().skip(1).filter(|_| job.is_shared).map(|share| share.node);
         let parts =
             [nodes.place(&task.home, now_ms)].into_iter().chain(others).map(|node| (node, None)).collect();
-        let is_plain = shares.len() == 1 && !job.is_allocation && job.spec.resources.counted.is_empty();
+        let has_devices = task.shares.iter().any(|share| !share.counted.is_empty());
+        let is_plain = shares.len() == 1 && !job.is_allocation && !has_devices;
         let mut run = Run {
             job: job.id,
             index,
@@ -98,6 +99,7 @@ impl Run {
             note: telling.note.clone(),
             cpu_ms: ends.iter().map(|end| end.cpu_ms).sum(),
             peak_bytes: ends.iter().map(|end| end.peak_bytes).sum(),
+            gpu_use: ends.iter().map(|end| end.gpu_use).fold(GpuUse::default(), GpuUse::beside),
             ..ends[0].clone()
         })
     }
@@ -119,8 +121,8 @@ impl Server {
         }
     }
 
-    /// A share with its node's name, and with the lowest free numbers of its counted resources.
-    pub(super) fn named_share(&self, share: &order::Share) -> Share {
+    /// A job's share with its node's name, and with the lowest free numbers of its counted resources. It has no GPUs yet.
+    pub(super) fn named_share(&self, job: &JobRecord, share: &order::Share) -> Share {
         let node = &self.nodes[share.node].name;
         let free = |(kind, count): (&String, u32)| {
             let tasks = self.runs.values().filter_map(|run| self.jobs.get(run.job)?.live.get(&run.index));
@@ -129,19 +131,32 @@ impl Server {
                 here.filter_map(|other| other.counted.get(kind)).flatten().copied().collect();
             (kind.clone(), (0..).filter(|number| !taken.contains(number)).take(count as usize).collect())
         };
-        let counted: BTreeMap<_, _> = self.nodes.named(&share.amount).map(free).collect();
+        let is_no_gpu = |(kind, _): &(&String, u32)| *kind != GPU && gpus::kind_of(kind).is_none();
+        let counted: BTreeMap<_, _> = self.nodes.named(&share.amount).filter(is_no_gpu).map(free).collect();
         Share {
             node: node.clone(),
-            ranks: share.ranks,
+            ranks: job.spec.resources.bundles().map_or(share.ranks, |it| it.sum(share.ranks, 1).ranks),
             cpus: share.amount.cpus,
             memory: share.amount.memory,
             counted,
+            gpus: Vec::new(),
         }
+    }
+
+    /// [`Server::named_share`] with its GPUs. `None`: another start of the same plan has taken those of the job's type.
+    pub(super) fn share_with_gpus(&self, job: &JobRecord, share: &order::Share) -> Option<Share> {
+        let count = self.nodes.kind(GPU).map_or(0, |at| share.amount.counted[at]);
+        let mut named = self.named_share(job, share);
+        named.set_gpus(self.choose_gpus(job, share.node, count)?);
+        Some(named)
     }
 
     /// Starts a task: the one of this index, which has a record, or else the first that waits.
     pub(super) fn start(&mut self, id: u64, index: Option<u32>, shares: &[order::Share]) -> Option<()> {
-        let mut shares: Vec<Share> = shares.iter().map(|share| self.named_share(share)).collect();
+        let record = &self.jobs.get(id)?.record;
+        let shares: Option<Vec<Share>> =
+            shares.iter().map(|share| self.share_with_gpus(record, share)).collect();
+        let mut shares = shares?;
         // Scripts take the first node of any list for that of the script and of rank 0.
         shares.sort_by(|one, other| node_order(&one.node).cmp(&node_order(&other.node)));
         let job = self.jobs.get_mut(id)?;
@@ -200,6 +215,7 @@ impl Server {
             user: (job.owner.uid, job.owner.name.clone()),
             gid: job.owner.gid,
             address: network_of.and_then(|node| self.nodes[node].address),
+            started_ms: self.now_ms,
         }
     }
 
@@ -279,7 +295,9 @@ impl Server {
         let Some(mut task) = job.live.remove(&run.index) else { return };
         let (record, reserved_cpu_ms) =
             (&job.record, task.shares.iter().map(|share| u64::from(share.cpus) * end.ran_ms).sum());
+        let reserved_gpu_ms = task.shares.iter().map(|share| u64::from(share.gpu_count()) * end.ran_ms).sum();
         let note = end.note.clone();
+        task.gpu_use = task.gpu_use.then(end.gpu_use);
         task.elapsed_ms += end.ran_ms;
         task.cpu_ms += end.cpu_ms;
         task.peak_bytes = task.peak_bytes.max(end.peak_bytes);
@@ -314,8 +332,10 @@ impl Server {
             reserved_cpu_ms,
             cpu_ms: end.cpu_ms,
             peak_bytes: end.peak_bytes,
+            reserved_gpu_ms,
+            gpu_use: end.gpu_use,
         };
-        self.usage.add(record.owner.uid, reserved_cpu_ms as f64, self.now_ms);
+        self.usage.add(record.owner.uid, self.rules.charge(reserved_cpu_ms, reserved_gpu_ms), self.now_ms);
         self.disk.batch.add_usage(self.now_ms, record.owner.uid, sum);
         if matches!(task.state, State::Cancelled | State::Pending) {
             self.discard_image(&mut task);

@@ -7,6 +7,7 @@ use crate::link::{Order, RunOrder, Serial};
 use loadsched::queue::{
     self as order, Amount, Growth, Limit, Plan, Running, Shape, Share, View, Wait, Waiting,
 };
+use queue_api::gpus::GPU;
 use setup::config::Quota;
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -104,7 +105,8 @@ impl Server {
                 // It goes on where its image is, with the memory that it had.
                 if let Some(had) = task.shares.first().filter(|_| task.is_saved) {
                     one.allowed = self.nodes.iter().map(|node| node.name == task.home).collect();
-                    one.shape = Shape { memory_per_node: had.memory, memory_per_cpu: 0, ..shape };
+                    one.shape =
+                        Shape { memory_per_node: had.memory, memory_per_cpu: 0, memory_per_rank: 0, ..shape };
                 }
                 all.push(one);
                 places -= 1;
@@ -159,6 +161,10 @@ impl Server {
             is_urgent: job(one.job).record.spec.urgent,
             limits,
         });
+        let mut weights = [0; order::KINDS];
+        if let Some(at) = self.nodes.kind(GPU) {
+            weights[at] = self.rules.gpu_weight;
+        }
         decide(&View {
             now_ms: self.now_ms,
             nodes: &self.nodes.view(),
@@ -166,6 +172,7 @@ impl Server {
             waiting: &waiting.collect::<Vec<_>>(),
             limits: &limits.left,
             usage: &self.usage,
+            weights,
             stalls: &self.stalls,
         })
     }
@@ -193,6 +200,9 @@ impl Server {
         for run in plan.parks {
             self.runs.entry(serials[run]).and_modify(|run| run.order(&self.nodes, &RunOrder::Park));
         }
+        // Tasks that take any GPU choose last, so that they leave each type to those that were promised it.
+        let takes_any = |job: &Job| job.record.spec.resources.gpus.kind.is_none();
+        plan.starts.sort_by_key(|(one, _)| self.jobs.get(candidates[*one].job).is_none_or(takes_any));
         for (one, shares) in plan.starts {
             // Jobs beyond those that were looked at may fit too.
             self.has_news |= self.start(candidates[one].job, candidates[one].index, &shares).is_some()

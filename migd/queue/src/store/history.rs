@@ -4,9 +4,18 @@ use super::records::JobRecord;
 use super::sql::Value::Number;
 use super::{HOUR_MS, Store, number, parse};
 use anyhow::Result;
+use queue_api::gpus::GpuUse;
 use queue_api::{Entry, Filter, Indices, State, Sum};
 use std::borrow::Cow;
 use std::collections::BTreeSet;
+
+/// What the runs of a user that ended in one hour have reserved, as CPUs and GPUs times ms.
+pub struct Reservation {
+    pub hour_ms: u64,
+    pub uid: u32,
+    pub cpu_ms: u64,
+    pub gpu_ms: u64,
+}
 
 /// Whether a filter may choose tasks of a job. Its targets and states are not looked at.
 pub fn is_chosen(filter: &Filter, job: &JobRecord) -> bool {
@@ -79,26 +88,37 @@ impl Store {
     /// The sums of the hours that these times touch.
     pub fn sums(&mut self, from_ms: u64, to_ms: u64) -> Result<Vec<Sum>> {
         let statement = "SELECT user_name, account, CAST(SUM(tasks) AS BIGINT), CAST(SUM(reserved_cpu_ms) AS BIGINT), \
-            CAST(SUM(cpu_ms) AS BIGINT), MAX(peak_bytes) FROM usage WHERE hour_ms >= $1 AND hour_ms <= $2 \
+            CAST(SUM(cpu_ms) AS BIGINT), MAX(peak_bytes), CAST(SUM(reserved_gpu_ms) AS BIGINT), \
+            CAST(SUM(gpu_busy_ms) AS BIGINT), MAX(gpu_peak_bytes) FROM usage WHERE hour_ms >= $1 AND hour_ms <= $2 \
             GROUP BY user_name, account ORDER BY user_name, account";
         let rows = self.sql.query(statement, &[number(from_ms - from_ms % HOUR_MS), number(to_ms)])?;
         let sum = |row: &super::Row| {
-            let [tasks, reserved_cpu_ms, cpu_ms, peak_bytes] =
+            let [tasks, reserved_cpu_ms, cpu_ms, peak_bytes, reserved_gpu_ms, busy_ms, gpu_peak_bytes] =
                 std::array::from_fn(|at| row.numbers[at] as u64);
             let account = Some(row.texts[1].clone()).filter(|account| !account.is_empty());
-            Sum { user: row.texts[0].clone(), account, tasks, reserved_cpu_ms, cpu_ms, peak_bytes }
+            let gpu_use = GpuUse { busy_ms, peak_bytes: gpu_peak_bytes };
+            Sum {
+                user: row.texts[0].clone(),
+                account,
+                tasks,
+                reserved_cpu_ms,
+                cpu_ms,
+                peak_bytes,
+                reserved_gpu_ms,
+                gpu_use,
+            }
         };
         Ok(rows.iter().map(sum).collect())
     }
 
-    /// What users have reserved since a time, oldest first: the hour, the user, and CPUs times ms.
-    pub fn reservations(&mut self, from_ms: u64) -> Result<Vec<(u64, u32, u64)>> {
-        let statement =
-            "SELECT hour_ms, uid, reserved_cpu_ms FROM usage WHERE hour_ms >= $1 ORDER BY hour_ms";
+    /// What users have reserved since a time, oldest first.
+    pub fn reservations(&mut self, from_ms: u64) -> Result<Vec<Reservation>> {
+        let statement = "SELECT hour_ms, uid, reserved_cpu_ms, reserved_gpu_ms FROM usage WHERE hour_ms >= $1 ORDER BY hour_ms";
         let rows = self.sql.query(statement, &[Number(from_ms as i64)])?;
-        Ok(rows
-            .iter()
-            .map(|row| (row.numbers[0] as u64, row.numbers[1] as u32, row.numbers[2] as u64))
-            .collect())
+        let reservation = |row: &super::Row| {
+            let [hour_ms, uid, cpu_ms, gpu_ms] = std::array::from_fn(|at| row.numbers[at] as u64);
+            Reservation { hour_ms, uid: uid as u32, cpu_ms, gpu_ms }
+        };
+        Ok(rows.iter().map(reservation).collect())
     }
 }

@@ -4,7 +4,7 @@ mod history;
 pub mod records;
 mod sql;
 
-pub use history::{chosen_indices, is_chosen};
+pub use history::{Reservation, chosen_indices, is_chosen};
 pub use sql::Location;
 
 use anyhow::{Context, Result, ensure};
@@ -16,7 +16,11 @@ use sql::{Row, Sql};
 use std::collections::{BTreeMap, HashMap};
 use std::sync::{Arc, Weak};
 
-const FORMAT: u32 = 2;
+const FORMAT: u32 = 3;
+/// Adds what format 3 has beyond the tables that `schema.sql` makes if they are missing.
+const TO_FORMAT_3: &str = "ALTER TABLE usage ADD COLUMN reserved_gpu_ms BIGINT NOT NULL DEFAULT 0; \
+    ALTER TABLE usage ADD COLUMN gpu_busy_ms BIGINT NOT NULL DEFAULT 0; \
+    ALTER TABLE usage ADD COLUMN gpu_peak_bytes BIGINT NOT NULL DEFAULT 0";
 /// The end of what has not ended.
 const NEVER: i64 = i64::MAX;
 const HOUR_MS: u64 = 3_600_000;
@@ -58,6 +62,8 @@ impl Batch {
                 sum.reserved_cpu_ms += more.reserved_cpu_ms;
                 sum.cpu_ms += more.cpu_ms;
                 sum.peak_bytes = sum.peak_bytes.max(more.peak_bytes);
+                sum.reserved_gpu_ms += more.reserved_gpu_ms;
+                sum.gpu_use = sum.gpu_use.then(more.gpu_use);
             }
             None => self.usage.push((hour_ms, uid, more)),
         }
@@ -117,8 +123,14 @@ impl Store {
             "the database has format {}, and this version knows {FORMAT}",
             meta.format
         );
+        let is_outdated = meta.format < 3;
         let meta = Meta { format: FORMAT, epoch: meta.epoch + 1, ..meta };
-        self.commit(&Batch { meta: Some(meta.clone()), ..Batch::default() })?;
+        self.in_transaction(|store| {
+            if is_outdated {
+                store.sql.run(TO_FORMAT_3)?;
+            }
+            store.write(&Batch { meta: Some(meta.clone()), ..Batch::default() })
+        })?;
         Ok(Some(meta))
     }
 
@@ -129,8 +141,12 @@ impl Store {
 
     /// Writes all of a batch, or nothing.
     pub fn commit(&mut self, batch: &Batch) -> Result<()> {
+        self.in_transaction(|store| store.write(batch))
+    }
+
+    fn in_transaction(&mut self, change: impl FnOnce(&mut Store) -> Result<()>) -> Result<()> {
         self.sql.run("BEGIN")?;
-        let committed = self.write(batch).and_then(|()| self.sql.run("COMMIT"));
+        let committed = change(self).and_then(|()| self.sql.run("COMMIT"));
         // Some errors have ended the transaction already.
         committed.inspect_err(|_| drop(self.sql.run("ROLLBACK")))
     }
@@ -183,20 +199,22 @@ impl Store {
             }
         }
         for (hour_ms, uid, sum) in &batch.usage {
-            let statement = "INSERT INTO usage VALUES ($1, $2, $3, $4, $5, $6, $7, $8) \
+            let statement = "INSERT INTO usage VALUES ($1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11) \
                 ON CONFLICT (hour_ms, uid, user_name, account) DO UPDATE SET tasks = usage.tasks + excluded.tasks, \
                 reserved_cpu_ms = usage.reserved_cpu_ms + excluded.reserved_cpu_ms, cpu_ms = usage.cpu_ms + excluded.cpu_ms, \
-                peak_bytes = CASE WHEN usage.peak_bytes > excluded.peak_bytes THEN usage.peak_bytes ELSE excluded.peak_bytes END";
+                peak_bytes = CASE WHEN usage.peak_bytes > excluded.peak_bytes THEN usage.peak_bytes ELSE excluded.peak_bytes END, \
+                reserved_gpu_ms = usage.reserved_gpu_ms + excluded.reserved_gpu_ms, gpu_busy_ms = usage.gpu_busy_ms + excluded.gpu_busy_ms, \
+                gpu_peak_bytes = CASE WHEN usage.gpu_peak_bytes > excluded.gpu_peak_bytes THEN usage.gpu_peak_bytes \
+                ELSE excluded.gpu_peak_bytes END";
             let who = [
                 number(*hour_ms),
                 Number((*uid).into()),
                 Text(&sum.user),
                 Text(sum.account.as_deref().unwrap_or("")),
             ];
-            sql.query(
-                statement,
-                &[who, [sum.tasks, sum.reserved_cpu_ms, sum.cpu_ms, sum.peak_bytes].map(number)].concat(),
-            )?;
+            let of_cpus = [sum.tasks, sum.reserved_cpu_ms, sum.cpu_ms, sum.peak_bytes].map(number);
+            let of_gpus = [sum.reserved_gpu_ms, sum.gpu_use.busy_ms, sum.gpu_use.peak_bytes].map(number);
+            sql.query(statement, &[&who[..], &of_cpus, &of_gpus].concat())?;
         }
         Ok(())
     }

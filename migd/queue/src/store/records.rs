@@ -1,6 +1,7 @@
 //! The records of the database. They are stored as JSON, so their fields keep their names.
 
 use crate::link::{Owner, Serial};
+use queue_api::gpus::GpuUse;
 use queue_api::services::{Route, ServiceSpec};
 use queue_api::{Array, Entry, Exit, Indices, Launch, Share, Spec, State, StepEntry, TaskId, Tasks, Text};
 use serde::{Deserialize, Serialize};
@@ -142,6 +143,8 @@ pub struct TaskRecord {
     pub time_secs: Option<u64>,
     pub cpu_ms: u64,
     pub peak_bytes: u64,
+    #[serde(skip_serializing_if = "is_unused")]
+    pub gpu_use: GpuUse,
     pub exit: Option<Exit>,
     pub cancelled_by: Option<u32>,
     /// It starts again when its run has ended.
@@ -154,6 +157,10 @@ pub struct TaskRecord {
 
 fn is_zero(serial: &Serial) -> bool {
     *serial == 0
+}
+
+fn is_unused(gpus: &GpuUse) -> bool {
+    *gpus == GpuUse::default()
 }
 
 impl JobRecord {
@@ -173,12 +180,7 @@ impl JobRecord {
     /// The entry of tasks that wait for their first start.
     pub fn entry(&self, indices: &Indices) -> Entry {
         let (spec, resources) = (&self.spec, &self.spec.resources);
-        let per_node = |ranks: u32| Some(ranks.div_ceil(resources.ranks_per_node?));
-        let nodes = resources
-            .nodes
-            .map_or(1, |(least, _)| least)
-            .max(resources.ranks.and_then(per_node).unwrap_or(1));
-        let ranks = resources.ranks.unwrap_or(nodes.saturating_mul(resources.ranks_per_node.unwrap_or(1)));
+        let (nodes, least) = resources.bundles().unwrap_or_default().least();
         Entry {
             job: self.id,
             tasks: match (&spec.array, indices.bounds()) {
@@ -194,7 +196,8 @@ impl JobRecord {
             queue: self.queue().into(),
             account: spec.account.clone(),
             comment: spec.comment.clone(),
-            cpus: ranks.saturating_mul(resources.cpus_per_rank.unwrap_or(1)),
+            cpus: least.cpus,
+            gpus: least.gpus,
             nodes,
             memory: resources.memory,
             time_secs: resources.time_secs,
@@ -229,6 +232,7 @@ impl JobRecord {
             number: task.number,
             state: task.state,
             cpus: shares.iter().map(|share| share.cpus).reduce(u32::saturating_add).unwrap_or(usual.cpus),
+            gpus: shares.iter().map(Share::gpu_count).reduce(u32::saturating_add).unwrap_or(usual.gpus),
             nodes: if shares.is_empty() { usual.nodes } else { shares.len() as u32 },
             time_secs: task.time_secs.or(usual.time_secs),
             shares,
@@ -237,6 +241,7 @@ impl JobRecord {
             elapsed_ms: task.elapsed_ms + running_ms,
             cpu_ms: task.cpu_ms,
             peak_bytes: task.peak_bytes,
+            gpu_use: task.gpu_use,
             exit: task.exit,
             cancelled_by: task.cancelled_by,
             restarts: task.restarts,

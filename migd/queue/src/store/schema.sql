@@ -1,4 +1,4 @@
--- Format 2 of the queue's database, for SQLite and PostgreSQL alike. Times are Unix time in ms.
+-- Format 3 of the queue's database, for SQLite and PostgreSQL alike. Times are Unix time in ms.
 -- `ended_ms` is the largest BIGINT while something has not ended. Each `record` and `body` is JSON.
 CREATE TABLE IF NOT EXISTS meta (name TEXT PRIMARY KEY, body TEXT NOT NULL);
 
@@ -16,12 +16,13 @@ CREATE TABLE IF NOT EXISTS tasks (
 );
 CREATE INDEX IF NOT EXISTS tasks_by_number ON tasks (number);
 
--- Each service with its routes. Its copies are jobs. Format 1 lacks only this table.
+-- Each service with its routes. Its copies are jobs. Format 1 lacks this table.
 CREATE TABLE IF NOT EXISTS services (name TEXT PRIMARY KEY, record TEXT NOT NULL);
 
--- Sums of all runs, by the hour of their end.
+-- Sums of all runs, by the hour of their end. Formats 1 and 2 lack the columns for GPUs.
 CREATE TABLE IF NOT EXISTS usage (
     hour_ms BIGINT NOT NULL, uid BIGINT NOT NULL, user_name TEXT NOT NULL, account TEXT NOT NULL,
     tasks BIGINT NOT NULL, reserved_cpu_ms BIGINT NOT NULL, cpu_ms BIGINT NOT NULL, peak_bytes BIGINT NOT NULL,
+    reserved_gpu_ms BIGINT NOT NULL, gpu_busy_ms BIGINT NOT NULL, gpu_peak_bytes BIGINT NOT NULL,
     PRIMARY KEY (hour_ms, uid, user_name, account)
 );

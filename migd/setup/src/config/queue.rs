@@ -19,8 +19,10 @@ pub struct QueueSettings {
     /// The time between `SIGTERM` and `SIGKILL`.
     #[serde(deserialize_with = "time")]
     pub kill_wait: Duration,
-    /// This node's counted resources. Without `gpu`, its NVIDIA devices count as that.
+    /// This node's counted resources. Without `gpu`, all GPUs that are found count as that.
     pub resources: BTreeMap<String, u32>,
+    /// As how many CPUs a GPU counts for fair share.
+    pub gpu_weight: u32,
     /// The queue of jobs that name none. Absent: `main`, or else the first one by name.
     pub default: Option<String>,
     /// The named queues. Without any, there is `main`.
@@ -35,6 +37,7 @@ impl Default for QueueSettings {
             node_timeout: Duration::from_mins(2),
             kill_wait: Duration::from_secs(30),
             resources: BTreeMap::new(),
+            gpu_weight: 16,
             default: None,
             named: BTreeMap::new(),
         }

@@ -136,6 +136,7 @@ impl Cluster<'_> {
             waiting: &waiting,
             limits: &[],
             usage: &self.usage,
+            weights: Default::default(),
             stalls: &self.stalls,
         })
     }

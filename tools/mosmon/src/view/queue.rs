@@ -1,4 +1,4 @@
-//! The panes of the batch queue: what is reserved on each node, and the jobs.
+//! The panes of the batch queue: what is reserved on each node, the GPUs, and the jobs.
 
 use super::processes::aligned;
 use super::{Palette, pane};
@@ -6,6 +6,7 @@ use crate::monitor::{Monitor, Pane};
 use crate::queue::{JOB_HEADINGS, NODE_HEADINGS};
 use api::ErrorKind;
 use command_line::output::clean;
+use queue_api::gpus::GpuEntry;
 use ratatui::Frame;
 use ratatui::layout::{Constraint, Layout, Rect};
 use ratatui::text::Span;
@@ -14,7 +15,7 @@ use ratatui::widgets::{Paragraph, Row, Table, Wrap};
 /// The most width of a column but the last.
 const WIDEST: usize = 20;
 
-/// Draws both panes, or the reason why there is nothing to show.
+/// Draws the panes, or the reason why there is nothing to show.
 pub fn draw(monitor: &Monitor, palette: Palette, frame: &mut Frame<'_>, area: Rect) {
     let Some(Ok(view)) = &monitor.queue else {
         let text = match &monitor.queue {
@@ -33,7 +34,14 @@ pub fn draw(monitor: &Monitor, palette: Palette, frame: &mut Frame<'_>, area: Re
     };
     let (nodes, jobs) = (view.nodes(), view.jobs(&monitor.filter));
     let height = (nodes.len() + 3).min(usize::from(area.height / 3).max(4)) as u16;
-    let [top, bottom] = Layout::vertical([Constraint::Length(height), Constraint::Min(0)]).areas(area);
+    // The GPUs scroll with their nodes.
+    let gpus = view.gpus(monitor.scrolled[2].min(nodes.len().saturating_sub(1)));
+    let of_gpus =
+        if gpus.is_empty() { 0 } else { (gpus.len() + 3).min(usize::from(area.height * 2 / 5)) as u16 };
+    let heights = [Constraint::Length(height), Constraint::Length(of_gpus), Constraint::Min(0)];
+    let [top, middle, bottom] = Layout::vertical(heights).areas(area);
+    let block = pane(monitor, palette, Pane::Reserved, " GPUs ".into());
+    frame.render_widget(table(&GpuEntry::HEADINGS, &gpus, 0, palette).block(block), middle);
     let block = pane(monitor, palette, Pane::Reserved, " reserved ".into());
     frame.render_widget(table(&NODE_HEADINGS, &nodes, monitor.scrolled[2], palette).block(block), top);
     let block = pane(monitor, palette, Pane::Jobs, format!(" queue · {} ", view.sums()));

@@ -120,6 +120,7 @@ fn any_size_and_any_content_is_drawn() {
 
 #[test]
 fn the_queue_takes_the_place_of_the_processes() {
+    use queue_api::gpus::{GpuEntry, GpuFault};
     use queue_api::{Entry, NodeEntry, Overview, Reason, Tasks};
     let mut monitor = Monitor::new(cluster());
     press(&mut monitor, KeyCode::Char('b'));
@@ -128,6 +129,11 @@ fn the_queue_takes_the_place_of_the_processes() {
         name: "node1".into(),
         cpus: (3, 8),
         counted: [("gpu".into(), (1, 2))].into(),
+        is_up: true,
+        gpus: vec![
+            GpuEntry { busy_percent: Some(87), ..GpuEntry::default() },
+            GpuEntry { fault: Some(GpuFault::NeedsReset), ..GpuEntry::default() },
+        ],
         ..NodeEntry::default()
     };
     let entry = |job| Entry {
@@ -142,7 +148,14 @@ fn the_queue_takes_the_place_of_the_processes() {
     monitor.queue =
         Some(Ok(crate::queue::View { overview, entries: (1..=99).map(entry).collect(), now_ms: 1000 }));
     let text = drawn(&monitor, 100, 30);
-    for wanted in ["3/8", "gpu 1/2", "1_[4-9]", "resources · should start in 0:01:05"] {
+    for wanted in [
+        "3/8",
+        "gpu 1/2",
+        "87%",
+        "out of service: it needs a reset",
+        "1_[4-9]",
+        "resources · should start in 0:01:05",
+    ] {
         assert!(text.contains(wanted), "{wanted} is missing:\n{text}");
     }
     assert!(!text.contains('\u{1b}') && !text.contains("xz -9") && !text.contains("sweep99"), "{text}");

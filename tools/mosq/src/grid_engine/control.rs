@@ -134,7 +134,7 @@ pub fn qalter(line: Line) -> Ending {
     job::apply(&line, &mut draft)?;
     let (spec, mut client) = (draft.spec, server::connect()?);
     let needs = spec.resources;
-    if needs.exclusive || !(needs.on.is_empty() && needs.classes.is_empty() && needs.counted.is_empty()) {
+    if needs.exclusive || !(needs.on.is_empty() && needs.classes.is_empty() && !needs.asks_for_devices()) {
         return Err(Stop::Usage(
             "a change of nodes, classes or counted resources is not supported by this queue".into(),
         ));

@@ -2,6 +2,7 @@
 
 use api::shortened;
 use nix::unistd::User;
+use queue_api::gpus::GPU;
 use queue_api::{Condition, Dependency, Resources, TaskId, Warning};
 use std::str::FromStr;
 
@@ -53,8 +54,10 @@ pub fn user(text: &str) -> Result<u32, String> {
     text.parse().ok().or_else(named).ok_or_else(|| format!("there is no user `{}`", shortened(text)))
 }
 
-/// Adds counted resources such as `gpu`, `gpu:2` or `gpu:a100:2`. The kind in the middle is a class of nodes.
+/// Adds counted resources such as `gpu`, `gpu:2` or `gpu:a100:2`. The word in the middle is the type of the GPUs, or else a class of
+/// nodes.
 pub fn add_counted(needs: &mut Resources, list: &str) -> Result<(), String> {
+    let mut has_gpus = false;
     for item in items(list).filter(|item| !item.eq_ignore_ascii_case("none")) {
         let mut fields =
             Vec::from_iter(item.trim_start_matches("gres:").trim_start_matches("gres/").split(':'));
@@ -64,7 +67,14 @@ pub fn add_counted(needs: &mut Resources, list: &str) -> Result<(), String> {
         if fields.len() > 2 || fields.contains(&"") {
             return Err(format!("`{}` is no counted resource (like gpu:2)", shortened(item)));
         }
-        needs.classes.extend(fields.get(1).map(|class| class.to_string()));
+        let kind = fields.get(1).filter(|_| amount > 0).map(ToString::to_string);
+        if fields[0] != GPU {
+            needs.classes.extend(kind);
+        } else if std::mem::replace(&mut has_gpus, true) && kind != needs.gpus.kind {
+            return Err("a job has GPUs of one type; name one, or none to take any".into());
+        } else {
+            needs.gpus.kind = kind;
+        }
         needs.counted.insert(fields[0].into(), amount);
     }
     needs.counted.retain(|_, amount| *amount > 0);
@@ -127,12 +137,12 @@ mod tests {
     use proptest::prelude::*;
 
     #[test]
-    fn counted_resources_have_a_name_a_class_and_a_count() {
+    fn counted_resources_have_a_name_a_type_and_a_count() {
         let mut needs = Resources::default();
-        add_counted(&mut needs, "gpu:a100:2,fpga,disk:0").expect("read");
+        add_counted(&mut needs, "gpu:a100:2,fpga:big,disk:0").expect("read");
         assert_eq!(Vec::from_iter(needs.counted.clone()), [("fpga".into(), 1), ("gpu".into(), 2)]);
-        assert_eq!(needs.classes, ["a100"]);
-        for wrong in [":2", "gpu:", "a:b:c:1", "gpu:99999999999"] {
+        assert_eq!((needs.gpus.kind.as_deref(), &needs.classes[..]), (Some("a100"), &["big".into()][..]));
+        for wrong in [":2", "gpu:", "a:b:c:1", "gpu:99999999999", "gpu:a100:1,gpu:t4:1"] {
             assert!(add_counted(&mut needs, wrong).is_err(), "{wrong}");
         }
     }

@@ -6,6 +6,7 @@ use crate::{clock, server};
 use api::quantity;
 use command_line::arguments::Common;
 use command_line::output;
+use queue_api::gpus::GpuUse;
 use queue_api::{NodeEntry, QueueEntry, Request, Response, Sum};
 
 #[derive(Debug, clap::Args)]
@@ -27,17 +28,26 @@ impl Usage {
         };
         sums.sort_by_key(|sum| std::cmp::Reverse(sum.reserved_cpu_ms));
         let hours = |ms: u64| format!("{:.2}", ms as f64 / 3_600_000.0);
+        let has_gpus = sums.iter().any(|sum| sum.reserved_gpu_ms > 0);
         let row = |sum: &Sum| {
-            vec![
+            let mut cells = vec![
                 sum.user.clone(),
                 sum.account.clone().unwrap_or("-".into()),
                 sum.tasks.to_string(),
                 hours(sum.reserved_cpu_ms),
                 hours(sum.cpu_ms),
                 quantity::bytes_short(sum.peak_bytes),
-            ]
+            ];
+            if has_gpus {
+                let GpuUse { busy_ms, peak_bytes } = sum.gpu_use;
+                cells.extend([hours(sum.reserved_gpu_ms), hours(busy_ms), quantity::bytes_short(peak_bytes)]);
+            }
+            cells
         };
-        let headings = ["USER", "ACCOUNT", " TASKS", " CPU-HOURS RESERVED", " USED", " PEAK MEMORY"];
+        let mut headings = vec!["USER", "ACCOUNT", " TASKS", " CPU-HOURS RESERVED", " USED", " PEAK MEMORY"];
+        if has_gpus {
+            headings.extend([" GPU-HOURS RESERVED", " USED", " PEAK GPU MEMORY"]);
+        }
         match common.json {
             true => output::json(&sums),
             false => output::raw(&output::table(&headings, &Vec::from_iter(sums.iter().map(row)))),
@@ -87,5 +97,6 @@ pub fn nodes(common: &Common) -> Ending {
         "{queues}\n{}",
         output::table(&headings, &Vec::from_iter(overview.nodes.iter().map(node)))
     ));
+    output::raw(&super::gpus::table(&overview.nodes, |_| true));
     Ok(0)
 }

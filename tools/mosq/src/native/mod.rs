@@ -2,6 +2,7 @@
 
 mod act;
 mod cluster;
+mod gpus;
 mod list;
 mod logs;
 mod run;

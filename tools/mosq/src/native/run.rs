@@ -37,6 +37,7 @@ impl Run {
     pub fn run(self, common: &Common) -> Ending {
         let command = Vec::from_iter(self.command.into_iter().map(Text::from));
         let mut plan = Plan::new("mosq", Draft::new(Dialect::Native)?, command);
+        plan.gpus.is_count_given = self.needs.names_devices();
         self.needs.apply(&mut plan.draft)?;
         plan.draft.name_after(&plan.command[0]);
         plan.socket = common.socket.socket.clone();

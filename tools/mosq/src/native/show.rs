@@ -1,12 +1,13 @@
 //! `mosq show` and `mosq why`.
 
+use super::gpus;
 use crate::input::values;
 use crate::stop::Ending;
 use crate::{clock, server, words};
 use api::quantity;
 use command_line::arguments::Common;
 use command_line::output;
-use queue_api::{Details, Entry, Memory, Reason, Resources, State, Target, Text};
+use queue_api::{Details, Entry, Memory, Reason, Resources, State, Target, TaskId, Text};
 use std::collections::BTreeMap;
 
 fn when(ms: u64) -> String {
@@ -14,7 +15,8 @@ fn when(ms: u64) -> String {
 }
 
 pub fn show(common: &Common, target: &Target) -> Ending {
-    let details = server::show(&mut super::connect(common)?, target)?;
+    let mut client = super::connect(common)?;
+    let details = server::show(&mut client, target)?;
     if common.json {
         output::json(&details);
         return Ok(0);
@@ -56,6 +58,7 @@ pub fn show(common: &Common, target: &Target) -> Ending {
         ),
         ("ended", only.and_then(|entry| entry.ended_ms).map(when)),
         ("used", only.filter(|entry| entry.started_ms.is_some()).map(used)),
+        ("GPU use", only.and_then(gpus::past_use)),
         ("restarts", only.filter(|entry| entry.restarts > 0).map(|entry| entry.restarts.to_string())),
         ("command", launch.as_ref().and_then(server::command_of)),
         ("folder", launch.as_ref().map(|launch| launch.folder.to_string())),
@@ -76,6 +79,13 @@ pub fn show(common: &Common, target: &Target) -> Ending {
     if entries.len() > 1 {
         output::raw(&format!("\n{}", super::list::table(&entries)));
     }
+    let holders =
+        Vec::from_iter(entries.iter().filter(|entry| entry.state == State::Running && entry.gpus > 0));
+    if !holders.is_empty() {
+        let is_own =
+            |task: TaskId| holders.iter().any(|entry| (entry.job, entry.index()) == (task.job, task.index));
+        output::raw(&gpus::table(&server::overview(&mut client)?.nodes, |gpu| gpu.task.is_some_and(is_own)));
+    }
     Ok(0)
 }
 
@@ -90,20 +100,23 @@ fn needs(needs: &Resources) -> String {
             }),
             needs.ranks.map(|ranks| some(ranks, "rank")),
             needs.ranks_per_node.map(|ranks| some(ranks, "rank") + " on a node"),
-            Some(some(needs.cpus_per_rank.unwrap_or(1), "CPU") + " for each rank"),
+            Some(match needs.gpus.cpus_per_gpu {
+                Some(cpus) => some(cpus, "CPU") + " for each GPU",
+                None => some(needs.cpus_per_rank.unwrap_or(1), "CPU") + " for each rank",
+            }),
             needs.exclusive.then(|| "whole nodes".into()),
             needs.memory.map(|memory| match memory {
                 Memory::PerNode(0) => "all memory".into(),
                 Memory::PerNode(bytes) => quantity::bytes(bytes) + " on each node",
                 Memory::PerCpu(bytes) => quantity::bytes(bytes) + " for each CPU",
+                Memory::PerGpu(bytes) => quantity::bytes(bytes) + " for each GPU",
             }),
             needs.time_secs.map(|secs| clock::span(secs) + " of time"),
             listed("class", &needs.classes),
             listed("on", &needs.on),
             listed("not on", &needs.not_on),
         ];
-    let counted = needs.counted.iter().map(|(name, count)| format!("{name}:{count}"));
-    Vec::from_iter(parts.into_iter().flatten().chain(counted)).join(", ")
+    Vec::from_iter(parts.into_iter().flatten().chain(needs.devices())).join(", ")
 }
 
 pub fn why(common: &Common, target: &Target) -> Ending {

@@ -76,10 +76,10 @@ pub struct Needs {
     /// The most ranks on one node
     #[arg(long, value_name = "N", value_parser = values::count)]
     ranks_per_node: Option<u32>,
-    /// Counted resources on each node: gpu:2
+    /// Counted resources on each node: gpu:2, or with a type gpu:h200:2
     #[arg(long, value_name = "NAME:N")]
     gres: Vec<String>,
-    /// All CPUs of its nodes. For a step inside a job: wait for CPUs that no other step has
+    /// All CPUs and GPUs of its nodes. For a step inside a job: wait for CPUs that no other step has
     #[arg(long)]
     exclusive: bool,
     /// Only on nodes of this class
@@ -109,6 +109,11 @@ pub struct Needs {
 }
 
 impl Needs {
+    /// Whether `--gres` was given.
+    pub fn names_devices(&self) -> bool {
+        !self.gres.is_empty()
+    }
+
     /// Puts the options that were given in the place of what the job has.
     pub fn apply(self, draft: &mut Draft) -> Result<(), Stop> {
         fn put<T>(place: &mut Option<T>, value: Option<T>) {

@@ -1,5 +1,6 @@
 //! The options by which `sbatch`, `srun` and `salloc` describe a job.
 
+use super::gpus;
 use crate::clock;
 use crate::draft::Draft;
 use crate::input::options::{Given, Line, Table};
@@ -7,7 +8,7 @@ use crate::input::values;
 use crate::stop::Stop;
 use api::{node_list, quantity};
 use queue_api::variables::CLUSTER;
-use queue_api::{Condition, Memory, Resources, Text};
+use queue_api::{Condition, Memory, Text};
 
 pub const OPTIONS: Table = &[
     ("account|A=", "The project to which the job's use is added"),
@@ -19,11 +20,8 @@ pub const OPTIONS: Table = &[
     ("cpus-per-task|c=", "CPUs for each rank"),
     ("dependency|d=", "after, afterok, afternotok, afterany or aftercorr with :JOB, or singleton"),
     ("exclude|x=", "Not on these nodes"),
-    ("exclusive?", "All CPUs of its nodes"),
-    ("gpus|G=", "GPUs in all, the same number on each node"),
-    ("gpus-per-node=", "GPUs on each node"),
-    ("gpus-per-task=", "GPUs, for a job with one rank on each node"),
-    ("gres=", "Counted resources on each node: gpu:2"),
+    ("exclusive?", "All CPUs and GPUs of its nodes"),
+    ("gres=", "Counted resources on each node: gpu:2, gpu:h200:2"),
     ("hold|H", "Wait for `scontrol release`"),
     ("job-name|J=", "The job's name"),
     ("mem=", "Memory on each node, in MiB without a unit"),
@@ -49,17 +47,18 @@ pub const STREAMS: Table = &[
 ];
 
 pub const HARMLESS: &str = "acctg-freq= contiguous cores-per-socket= cpu-freq= delay-boot= distribution|m= \
-    extra-node-info|B= get-user-env? gpu-bind= gpu-freq= gres-flags= hint= mail-type= mail-user= mem-bind= network= \
+    extra-node-info|B= get-user-env? gpu-freq= gres-flags= hint= mail-type= mail-user= mem-bind= network= \
     no-kill|k? ntasks-per-core= ntasks-per-socket= oversubscribe|s prefer= profile= propagate? qos|q= \
     sockets-per-node= spread-job switches= threads-per-core= time-min= tmp= use-min-nodes verbose|v \
     wait-all-nodes= wckey=";
 
-pub const REFUSED: &str = "bb= bbf= cluster-constraint= container= core-spec|S= cpus-per-gpu= deadline= gid= \
-    gpus-per-socket= licenses|L= mcs-label= mem-per-gpu= mincpus= nodefile|F= ntasks-per-gpu= overcommit|O power= \
+pub const REFUSED: &str = "bb= bbf= cluster-constraint= container= core-spec|S= deadline= gid= \
+    gpus-per-socket= licenses|L= mcs-label= mincpus= nodefile|F= overcommit|O power= \
     priority= reboot reservation= thread-spec= uid=";
 
 /// The variables that stand for options, each behind a command's prefix.
-pub const VARIABLES: &str = "ACCOUNT:account CLUSTERS:clusters CONSTRAINT:constraint EXCLUSIVE:exclusive GPUS:gpus \
+pub const VARIABLES: &str = "ACCOUNT:account CLUSTERS:clusters CONSTRAINT:constraint EXCLUSIVE:exclusive \
+    CPUS_PER_GPU:cpus-per-gpu GPU_BIND:gpu-bind GPUS:gpus NTASKS_PER_GPU:ntasks-per-gpu \
     GPUS_PER_NODE:gpus-per-node GPUS_PER_TASK:gpus-per-task GRES:gres JOB_NAME:job-name MEM_PER_CPU:mem-per-cpu \
     MEM_PER_GPU:mem-per-gpu MEM_PER_NODE:mem PARTITION:partition RESERVATION:reservation SIGNAL:signal TIMELIMIT:time";
 
@@ -115,12 +114,11 @@ pub fn apply(line: &Line, draft: &mut Draft) -> Result<(), Stop> {
     }
     needs.classes = line.read("constraint", classes)?.unwrap_or_default();
     line.read("gres", |list| values::add_counted(needs, list))?;
-    for name in ["gpus-per-node", "gpus-per-task", "gpus"] {
-        line.read(name, |count| add_gpus(needs, name, count))?;
-    }
+    gpus::apply(line, needs)?;
     if let Some(given) = line.last("export") {
         export(&given.value, draft);
     }
+    gpus::export(line, draft);
     Ok(())
 }
 
@@ -154,6 +152,7 @@ fn apply_one(given: &Given, draft: &mut Draft) -> Result<(), Stop> {
         "kill-on-invalid-dep" => spec.cancel_if_never = given.read(|text| choice(text, "yes", "no"))?,
         "mem" => needs.memory = Some(Memory::PerNode(given.read(size)?)),
         "mem-per-cpu" => needs.memory = Some(Memory::PerCpu(given.read(size)?)),
+        "mem-per-gpu" => needs.memory = Some(Memory::PerGpu(given.read(size)?)),
         "nice" => spec.nice = if named().is_some() { given.read(values::number)? } else { 100 },
         "no-requeue" | "requeue" => spec.no_requeue = given.name == "no-requeue",
         "nodelist" => needs.on = given.read(node_list::expand)?,
@@ -182,23 +181,6 @@ fn choice(text: &str, first: &str, second: &str) -> Result<bool, String> {
     } else {
         Err(format!("it is {first} or {second}"))
     }
-}
-
-/// The queue counts GPUs for each node, so the other ways to ask for them must come to the same number on each.
-fn add_gpus(needs: &mut Resources, option: &str, amount: &str) -> Result<(), String> {
-    values::add_counted(needs, &format!("gpu:{amount}"))?;
-    let (nodes, _) = needs.nodes.unwrap_or((1, 1));
-    let Some(gpus) = needs.counted.get_mut("gpu") else { return Ok(()) };
-    match option {
-        "gpus" if gpus.is_multiple_of(nodes) => (*gpus, needs.nodes) = (*gpus / nodes, Some((nodes, nodes))),
-        "gpus" => return Err("this queue gives each node the same number; use --gpus-per-node".into()),
-        "gpus-per-task" if needs.ranks_per_node.unwrap_or(needs.ranks.unwrap_or(1).div_ceil(nodes)) > 1 => {
-            return Err("the ranks of a node share its GPUs in this queue; use --gpus-per-node".into());
-        }
-        "gpus-per-task" => needs.ranks_per_node = Some(1),
-        _ => {}
-    }
-    Ok(())
 }
 
 fn export(list: &Text, draft: &mut Draft) {
@@ -245,7 +227,7 @@ mod tests {
             job("--mem 1G --mem-per-cpu=5 -N2 -G4 -C a&b --signal=B:USR2@30 -w n[1-3]").expect("read").spec;
         let needs = spec.resources;
         assert_eq!((needs.memory, needs.nodes), (Some(Memory::PerCpu(5 << 20)), Some((2, 2))));
-        assert_eq!((needs.counted["gpu"], needs.classes.len(), needs.on.len()), (2, 2, 3));
+        assert_eq!((needs.gpus.total, needs.classes.len(), needs.on.len()), (Some(4), 2, 3));
         assert_eq!(spec.warning, Some(queue_api::Warning { signal: 12, before_secs: 30, to_script: true }));
     }
 
@@ -260,7 +242,7 @@ mod tests {
     #[test]
     fn what_would_change_the_result_is_refused_by_name() {
         for words in
-            ["--constraint=a|b", "--partition=a,b", "--gpus=3 -N2", "--gpus-per-task=1 -n2", "--licenses=x"]
+            ["--constraint=a|b", "--partition=a,b", "--gpus=a:1,b:1", "--gpu-bind=near", "--licenses=x"]
         {
             let why = job(words).expect_err(words).in_three_parts().why;
             assert!(why.contains(words.split('=').next().expect("a name")), "{why}");

@@ -2,6 +2,7 @@
 
 pub mod accounts;
 mod columns;
+pub mod gpus;
 pub mod job;
 mod records;
 pub mod sacct;

@@ -4,6 +4,7 @@ use super::terms::{self, or_null};
 use crate::input::values;
 use crate::{clock, server};
 
+use queue_api::gpus::GPU;
 use queue_api::{Details, Entry, Memory, NodeEntry, Overview, QueueEntry, Tasks, Text};
 
 fn compressed(names: &[String]) -> String {
@@ -31,7 +32,11 @@ pub fn job(details: &Details, entry: &Entry) -> Vec<String> {
     let (cpus_per_rank, ranks) =
         (needs.cpus_per_rank.unwrap_or(1), entry.shares.iter().map(|share| share.ranks).sum());
     let ranks = needs.ranks.unwrap_or(*nodes).max(ranks);
-    let per = if matches!(entry.memory, Some(Memory::PerCpu(_))) { "CPU" } else { "Node" };
+    let per = match entry.memory {
+        Some(Memory::PerCpu(_)) => "CPU",
+        Some(Memory::PerGpu(_)) => "GPU",
+        Some(Memory::PerNode(_)) | None => "Node",
+    };
     let mut lines = vec![
         format!("JobId={number} {array}JobName={name}"),
         format!("UserId={user}({uid}) GroupId={group}({gid}) MCS_label=N/A"),
@@ -101,7 +106,10 @@ pub fn job(details: &Details, entry: &Entry) -> Vec<String> {
         lines.push(format!("StdOut={}", path(&launch.stdout)));
     }
     lines.push("Power=".into());
-    lines.extend(needs.counted.iter().map(|(name, count)| format!("TresPerNode=gres:{name}:{count}")));
+    lines.extend(needs.gpus.cpus_per_gpu.map(|cpus| format!("CpusPerTres=gres:gpu:{cpus}")));
+    lines.extend(needs.gpus.total.map(|count| format!("TresPerJob=gres:{}", needs.gpus.written(count))));
+    lines.extend(needs.devices_per_node().iter().map(|device| format!("TresPerNode=gres:{device}")));
+    lines.extend(needs.gpus.per_rank.map(|count| format!("TresPerTask=gres:{}", needs.gpus.written(count))));
     lines
 }
 
@@ -139,12 +147,13 @@ pub fn node(node: &NodeEntry, overview: &Overview) -> Vec<String> {
         overview.queues.iter().filter(|queue| queue.nodes.contains(name)).map(|queue| queue.name.as_str());
     let state = terms::node_state(&NodeEntry { is_draining: false, ..node.clone() }).0.to_uppercase();
     let drain = if node.is_draining { "+DRAIN" } else { "" };
+    let (held_gpus, gpus) = node.counted.get(GPU).copied().unwrap_or_default();
     vec![
         format!("NodeName={name} Arch={} CoresPerSocket=1", std::env::consts::ARCH),
         format!("CPUAlloc={taken} CPUEfctv={cpus} CPUTot={cpus} CPULoad=N/A"),
         format!("AvailableFeatures={classes}"),
         format!("ActiveFeatures={classes}"),
-        format!("Gres={}", or_null(Some(terms::counted(node.counted.iter().map(|(name, it)| (name, it.1)))))),
+        format!("Gres={}", terms::devices(node, false)),
         format!("NodeAddr={} NodeHostName={name} Version={}", terms::address(node), super::SLURM_RELEASE),
         "OS=Linux".into(),
         format!(
@@ -155,8 +164,8 @@ pub fn node(node: &NodeEntry, overview: &Overview) -> Vec<String> {
         format!("Partitions={}", Vec::from_iter(queues).join(",")),
         "BootTime=None SlurmdStartTime=None".into(),
         "LastBusyTime=Unknown".into(),
-        format!("CfgTRES=cpu={cpus},mem={memory}M,billing={cpus}"),
-        format!("AllocTRES=cpu={taken},mem={reserved}M"),
+        format!("CfgTRES=cpu={cpus},mem={memory}M,billing={cpus}{}", terms::gpus(gpus)),
+        format!("AllocTRES=cpu={taken},mem={reserved}M{}", terms::gpus(held_gpus)),
         // As in a Slurm that measures no energy.
         "CapWatts=n/a".into(),
         "CurrentWatts=0 AveWatts=0".into(),

@@ -166,7 +166,8 @@ impl<'a> Row<'a> {
             Subject::Task => self.entry.started_ms.map(|_| terms::resources(self.entry)).unwrap_or_default(),
             Subject::Script => {
                 let memory = terms::size(self.shares().iter().map(|share| share.memory).sum());
-                format!("cpu={},mem={memory},node=1", self.cpus())
+                let gpus = terms::gpus(self.shares().iter().map(queue_api::Share::gpu_count).sum());
+                format!("cpu={}{gpus},mem={memory},node=1", self.cpus())
             }
             Subject::Step(step) => format!("cpu={},node={}", step.cpus, step.nodes),
         }
@@ -180,6 +181,15 @@ impl<'a> Row<'a> {
     fn peak(&self) -> String {
         let bytes = self.entry.peak_bytes;
         self.of_use(self.size(bytes, format!("{}K", bytes >> 10)))
+    }
+
+    /// The task's whole use. `gpuutil` is the sum of its GPUs' mean percentages.
+    fn usage(&self) -> String {
+        let Entry { cpu_ms, peak_bytes, gpus, gpu_use, elapsed_ms, .. } = self.entry;
+        let percent = (gpu_use.busy_ms * 100 + elapsed_ms / 2).checked_div(*elapsed_ms).unwrap_or(0);
+        let of_gpus = format!(",gres/gpumem={},gres/gpuutil={percent}", terms::size(gpu_use.peak_bytes));
+        let of_gpus = if *gpus > 0 { of_gpus.as_str() } else { "" };
+        self.of_use(format!("cpu={}{of_gpus},mem={}K", clock::full_span(cpu_ms / 1000), peak_bytes >> 10))
     }
 
     fn state(&self) -> String {
@@ -308,6 +318,7 @@ const FIELDS: &[Field] = &[
     ("TotalCPU", 10, |row| {
         if row.is_task() { cpu_time(row.entry.cpu_ms) } else { row.of_use(cpu_time(row.entry.cpu_ms)) }
     }),
+    ("TRESUsageInTot", 14, |row| row.usage()),
     ("UID", 6, |row| row.of_job(row.entry.uid)),
     ("User", 9, |row| row.of_job(&row.entry.user)),
 ];

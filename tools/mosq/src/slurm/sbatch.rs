@@ -21,6 +21,7 @@ pub const SYNTAX: Syntax = Syntax {
     operands: "[SCRIPT] [ARGUMENT]...",
     options: &[
         job::OPTIONS,
+        super::gpus::OPTIONS,
         job::STREAMS,
         &[
             ("array|a=", "A task for each index: 1-200, 0-90:10, 1-200%20"),

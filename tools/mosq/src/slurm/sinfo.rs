@@ -108,12 +108,8 @@ const FIELDS: &[Field<Source>] = &[
     Field('O', "CPUsLoad", "CPU_LOAD", |_| "N/A".into()),
     Field('f', "Features", "AVAIL_FEATURES", |it| or_null(Some(it.node().classes.join(",")))),
     Field('b', "features_act", "ACTIVE_FEATURES", |it| or_null(Some(it.node().classes.join(",")))),
-    Field('G', "Gres", "GRES", |it| {
-        or_null(Some(terms::counted(it.node().counted.iter().map(|(name, it)| (name, it.1)))))
-    }),
-    Field(' ', "GresUsed", "GRES_USED", |it| {
-        or_null(Some(terms::counted(it.node().counted.iter().map(|(name, it)| (name, it.0)))))
-    }),
+    Field('G', "Gres", "GRES", |it| terms::devices(it.node(), false)),
+    Field(' ', "GresUsed", "GRES_USED", |it| terms::devices(it.node(), true)),
     Field('E', "Reason", "REASON", |it| match it.node() {
         NodeEntry { is_up: false, .. } => "Not responding".into(),
         NodeEntry { is_draining: true, .. } => "drained".into(),

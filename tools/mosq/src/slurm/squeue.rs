@@ -130,7 +130,7 @@ const FIELDS: &[Field<Source>] = &[
     detail('y', "Nice", "NICE", |it, _| Some(it.spec.nice.to_string())),
     detail('G', "GroupID", "GROUP", |it, _| Some(it.gid.to_string())),
     detail('b', "tres-per-node", "TRES_PER_NODE", |it, _| {
-        Some(terms::counted(it.spec.resources.counted.iter().map(|(name, count)| (name, *count))))
+        Some(it.spec.resources.devices_per_node().join(","))
     }),
     detail(' ', "NumTasks", "TASKS", |it, entry| {
         Some(it.spec.resources.ranks.unwrap_or(entry.nodes).to_string())

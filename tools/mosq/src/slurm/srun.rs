@@ -1,10 +1,10 @@
 //! `srun` and `salloc`: ranks in the foreground, and a shell that has an allocation.
 
-use super::job;
+use super::{gpus, job};
 use crate::draft::{self, Draft};
 use crate::input::options::{Line, Syntax};
 use crate::input::values;
-use crate::steps::{self, Input, Plan};
+use crate::steps::{self, GpuOptions, Input, Plan};
 use crate::stop::{Ending, Stop};
 use queue_api::Dialect;
 
@@ -15,6 +15,7 @@ pub const SRUN: Syntax = Syntax {
     operands: "COMMAND [ARGUMENT]...",
     options: &[
         job::OPTIONS,
+        gpus::OPTIONS,
         job::STREAMS,
         &[
             ("distribution|m=", "block, or cyclic to deal the ranks out to the nodes in turn"),
@@ -24,7 +25,7 @@ pub const SRUN: Syntax = Syntax {
             ("label|l", "Begin each line with its rank"),
             ("mpi=", "Only `none`: start MPI programs with mpiexec"),
             ("overcommit|O", "Inside a job: allow more ranks than CPUs"),
-            ("overlap", "Do not wait for other steps"),
+            ("overlap", "Do not wait for the CPUs or GPUs of other steps"),
             ("pty", "Give rank 0 a terminal"),
             ("relative|r=", "Begin at this node of the job, from 0"),
             ("unbuffered|u", "Pass output on without waiting for the end of a line"),
@@ -46,7 +47,7 @@ pub const SALLOC: Syntax = Syntax {
     about: "Wait for an allocation, and run a command or a shell here, whose srun uses it",
     dialect: Dialect::Slurm,
     operands: "[COMMAND] [ARGUMENT]...",
-    options: &[job::OPTIONS],
+    options: &[job::OPTIONS, gpus::OPTIONS],
     harmless: &[job::HARMLESS, "bell no-bell kill-command|K?"],
     refused: &[job::REFUSED, "immediate|I? no-shell x11?"],
 };
@@ -54,6 +55,9 @@ pub const SALLOC: Syntax = Syntax {
 /// The variables behind `SLURM_` that hold inside a job too.
 const VARIABLES: &str = "DISTRIBUTION:distribution EXACT:exact EXPORT_ENV:export KILL_BAD_EXIT:kill-on-bad-exit \
     LABELIO:label MPI_TYPE:mpi OPEN_MODE:open-mode OVERCOMMIT:overcommit OVERLAP:overlap UNBUFFEREDIO:unbuffered";
+
+/// The variables by which a step inherits from its job how ranks get GPUs, unless it asks for GPUs itself.
+const GPU_VARIABLES: &str = "GPU_BIND:gpu-bind GPUS_PER_TASK:gpus-per-task NTASKS_PER_GPU:ntasks-per-gpu";
 
 fn is_cyclic(text: &str) -> Result<bool, String> {
     match text.split([':', ',']).next() {
@@ -69,8 +73,11 @@ pub fn srun(mut line: Line) -> Ending {
         SRUN.read_variables("SRUN_", "CPUS_PER_TASK:cpus-per-task ERROR:error INPUT:input OUTPUT:output")?,
     );
     line.put_behind(SRUN.read_variables("SLURM_", VARIABLES)?);
+    let names_gpus = gpus::COUNTS.iter().any(|name| line.has(name));
     if inside.is_none() {
         line.put_behind(SRUN.read_variables("SLURM_", job::VARIABLES)?);
+    } else if !names_gpus {
+        line.put_behind(SRUN.read_variables("SLURM_", GPU_VARIABLES)?);
     }
     let only = |is_it: bool, why: &str| if is_it { Ok(()) } else { Err(why.into()) };
     line.read("mpi", |kind| {
@@ -95,6 +102,11 @@ pub fn srun(mut line: Line) -> Ending {
     plan.is_cyclic = line.read("distribution", is_cyclic)?.unwrap_or(false);
     plan.may_overcommit = line.has("overcommit");
     plan.first_node = line.read("relative", values::number)?.unwrap_or(0);
+    plan.gpus = GpuOptions {
+        binding: gpus::binding(&line)?,
+        is_count_given: names_gpus,
+        may_overlap: line.has("overlap"),
+    };
     let Some(inside) = inside else { return steps::as_new_job(plan) };
     plan.draft.spec.resources.exclusive =
         (line.has("exclusive") || line.has("exact")) && !line.has("overlap");

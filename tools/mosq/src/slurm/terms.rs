@@ -4,7 +4,9 @@ use crate::clock;
 use crate::input::options::Line;
 use crate::input::values;
 use crate::stop::Stop;
+use queue_api::gpus::GPU;
 use queue_api::{Entry, Exit, Filter, Memory, NodeEntry, QueueEntry, Reason, State, Target};
+use std::collections::BTreeMap;
 
 /// How long a job that has ended stays in `squeue -t all` and `scontrol show job`, s.
 pub const MIN_JOB_AGE: u64 = 300;
@@ -132,24 +134,42 @@ pub fn size(bytes: u64) -> String {
     fitting.filter(|_| bytes > 0).map_or("0".into(), |(shift, unit)| format!("{}{unit}", mebibytes >> shift))
 }
 
-/// The memory that a job has asked for, be it for a node or for a CPU.
+/// The memory that a job has asked for, be it for a node, a CPU or a GPU.
 pub fn memory(entry: &Entry) -> String {
-    size(entry.memory.map_or(0, |(Memory::PerNode(bytes) | Memory::PerCpu(bytes))| bytes))
+    size(
+        entry
+            .memory
+            .map_or(0, |(Memory::PerNode(bytes) | Memory::PerCpu(bytes) | Memory::PerGpu(bytes))| bytes),
+    )
 }
 
 /// `cpu=2,mem=100M,node=1`.
 pub fn resources(entry: &Entry) -> String {
-    format!("cpu={},mem={},node={}", entry.cpus, size(crate::server::memory_of(entry)), entry.nodes)
+    let (gpus, memory) = (gpus(entry.gpus), size(crate::server::memory_of(entry)));
+    format!("cpu={}{gpus},mem={memory},node={}", entry.cpus, entry.nodes)
+}
+
+/// The item for GPUs in a list of resources: `,gres/gpu=2`, or nothing.
+pub fn gpus(count: u32) -> String {
+    if count == 0 { String::new() } else { format!(",gres/gpu={count}") }
+}
+
+/// The counted resources of a node, with GPUs by their types: `fpga:1,gpu:h200:2`. With `only_held`, those that jobs hold.
+pub fn devices(node: &NodeEntry, only_held: bool) -> String {
+    let others = node.counted.iter().filter(|(name, _)| *name != GPU);
+    let mut counts =
+        BTreeMap::from_iter(others.map(|(name, it)| (name.clone(), if only_held { it.0 } else { it.1 })));
+    for gpu in &node.gpus {
+        let name = if gpu.id.kind.is_empty() { GPU.into() } else { format!("{GPU}:{}", gpu.id.kind) };
+        *counts.entry(name).or_default() +=
+            u32::from(if only_held { gpu.task.is_some() } else { gpu.fault.is_none() });
+    }
+    or_null(Some(Vec::from_iter(counts.iter().map(|(name, count)| format!("{name}:{count}"))).join(",")))
 }
 
 /// A text, or Slurm's word for none.
 pub fn or_null(text: Option<impl ToString>) -> String {
     text.map(|text| text.to_string()).filter(|text| !text.is_empty()).unwrap_or("(null)".into())
-}
-
-/// `gpu:2,fpga:1`.
-pub fn counted<'a>(all: impl Iterator<Item = (&'a String, u32)>) -> String {
-    Vec::from_iter(all.map(|(name, count)| format!("{name}:{count}"))).join(",")
 }
 
 /// The groups that may use a queue, or the word for all.

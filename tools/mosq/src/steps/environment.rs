@@ -3,6 +3,7 @@
 use super::Plan;
 use super::layout::Part;
 use crate::draft::name_of;
+use queue_api::gpus::GpuSelector;
 use queue_api::variables::{self, Inside, Variables};
 use queue_api::{Dialect, Text};
 
@@ -37,9 +38,15 @@ pub fn of_part(plan: &Plan, inside: &Inside, step: u32, parts: &[Part], place: u
         all.set_some("SLURM_LAUNCH_NODE_IPADDR", inside.placement.address);
         all.set("SLURM_GTIDS", Vec::from_iter(parts[place].ranks.iter().map(u32::to_string)).join(","));
         all.set_some("SLURM_CPUS_PER_TASK", plan.draft.spec.resources.cpus_per_rank);
+        let gpus = parts[place].gpus.places.iter().map(|at| share.gpus[*at as usize].number.to_string());
+        let gpus = Some(Vec::from_iter(gpus)).filter(|gpus| !gpus.is_empty());
+        all.set_some("SLURM_GPUS_ON_NODE", gpus.as_ref().map(Vec::len));
+        all.set_some("SLURM_STEP_GPUS", gpus.map(|gpus| gpus.join(",")));
     }
     let own = of_rank(plan, 0, 0);
-    let is_kept = |old: &&Text| !all.0.iter().chain(&own).any(|new| name_of(new) == name_of(old));
+    let is_stale = |old: &Text| matches!(name_of(old), b"SLURM_GPUS_ON_NODE" | b"SLURM_STEP_GPUS");
+    let is_kept =
+        |old: &&Text| !is_stale(old) && !all.0.iter().chain(&own).any(|new| name_of(new) == name_of(old));
     plan.draft.launch.environment.iter().filter(is_kept).chain(&all.0).cloned().collect()
 }
 
@@ -51,6 +58,15 @@ pub fn of_rank(plan: &Plan, rank: u32, local: usize) -> Vec<Text> {
     if speaks_slurm(plan) {
         all.set("SLURM_PROCID", rank);
         all.set("SLURM_LOCALID", local);
+    }
+    all.0
+}
+
+/// The variables that select the GPUs at these places for a rank that is the command's own child. A launcher sets them for any other.
+pub fn of_own_gpus(places: &[u32]) -> Vec<Text> {
+    let mut all = Variables::default();
+    if let Some(selector) = GpuSelector::read(|name| std::env::var(name).ok()) {
+        selector.select(Some(places), &mut all);
     }
     all.0
 }

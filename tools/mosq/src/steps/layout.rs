@@ -1,5 +1,7 @@
 //! Deals the ranks of a step out to the nodes of its job.
 
+use super::binding::Binding;
+use super::gpus::PartGpus;
 use queue_api::{Resources, Share};
 use std::cmp::Reverse;
 
@@ -13,6 +15,10 @@ pub struct Demand {
     pub is_cyclic: bool,
     pub may_overcommit: bool,
     pub first_node: usize,
+    /// See [`super::GpuOptions`].
+    pub binding: Option<Binding>,
+    /// It has asked for no GPUs in so many words.
+    pub wants_no_gpus: bool,
 }
 
 /// The ranks on one node.
@@ -23,6 +29,8 @@ pub struct Part {
     pub ranks: Vec<u32>,
     /// The CPUs that they take.
     pub cpus: u32,
+    /// [`lay_out`] leaves these empty.
+    pub gpus: PartGpus,
 }
 
 /// Whether a user's word names a node, be it with or without its domain.
@@ -31,16 +39,23 @@ fn names(word: &str, node: &str) -> bool {
 }
 
 /// The parts of a step, in the order of the job's nodes. `taken` has the CPUs of each share that other steps use: free ones are
-/// preferred.
-pub fn lay_out(shares: &[Share], demand: &Demand, taken: &[u32]) -> Result<Vec<Part>, String> {
+/// preferred. `limits` has the most ranks for which the GPUs of each share suffice, or is empty.
+pub fn lay_out(
+    shares: &[Share],
+    demand: &Demand,
+    taken: &[u32],
+    limits: &[u32],
+) -> Result<Vec<Part>, String> {
     let needs = &demand.needs;
     if let Some(stranger) = needs.on.iter().find(|word| !shares.iter().any(|share| names(word, &share.node)))
     {
         return Err(format!("{stranger} is no node of the job"));
     }
     let is_in = |list: &[String], at: usize| list.iter().any(|word| names(word, &shares[at].node));
-    let is_allowed =
-        |at: &usize| (needs.on.is_empty() || is_in(&needs.on, *at)) && !is_in(&needs.not_on, *at);
+    let limit = |at: usize| limits.get(at).copied().unwrap_or(u32::MAX);
+    let is_allowed = |at: &usize| {
+        limit(*at) > 0 && (needs.on.is_empty() || is_in(&needs.on, *at)) && !is_in(&needs.not_on, *at)
+    };
     let mut nodes = Vec::from_iter((demand.first_node..shares.len()).filter(is_allowed));
     let (least, most) = needs.nodes.unwrap_or((1, u32::MAX));
     if nodes.len() < least as usize {
@@ -50,14 +65,19 @@ pub fn lay_out(shares: &[Share], demand: &Demand, taken: &[u32]) -> Result<Vec<P
     let wanted = needs.ranks.map_or(u32::MAX, |ranks| ranks.div_ceil(needs.ranks_per_node.unwrap_or(1)));
     let count = wanted.max(least).min(most).min(needs.ranks.unwrap_or(u32::MAX)).min(nodes.len() as u32);
     let free = |at: usize| i64::from(shares[at].cpus) - i64::from(taken.get(at).copied().unwrap_or(0));
-    let enough = i64::from(needs.ranks.map_or(1, |ranks| ranks.div_ceil(count))) * i64::from(width);
-    nodes.sort_by_key(|at| (i64::from(shares[*at].cpus) < enough, Reverse(free(*at).min(enough))));
+    let each = needs.ranks.map_or(1, |ranks| ranks.div_ceil(count));
+    let enough = i64::from(each) * i64::from(width);
+    nodes.sort_by_key(|at| {
+        (limit(*at) < each, i64::from(shares[*at].cpus) < enough, Reverse(free(*at).min(enough)))
+    });
     nodes.truncate(count as usize);
     nodes.sort_unstable();
 
     let factor = if demand.may_overcommit { MAX_OVERCOMMIT } else { 1 };
     let room = |at: usize| {
-        (shares[at].cpus.saturating_mul(factor) / width).min(needs.ranks_per_node.unwrap_or(u32::MAX))
+        (shares[at].cpus.saturating_mul(factor) / width)
+            .min(needs.ranks_per_node.unwrap_or(u32::MAX))
+            .min(limit(at))
     };
     let usual =
         nodes.iter().map(|at| needs.ranks_per_node.unwrap_or(shares[*at].ranks.min(room(*at)).max(1)));
@@ -87,6 +107,7 @@ fn numbered(nodes: &[usize], counts: &[u32], width: u32, is_cyclic: bool) -> Vec
         share: *share,
         ranks: Vec::new(),
         cpus: count.saturating_mul(width),
+        gpus: PartGpus::default(),
     };
     let mut parts = Vec::from_iter(nodes.iter().zip(counts).map(part));
     let mut seats = Vec::from_iter(
@@ -115,8 +136,8 @@ mod tests {
             (srun::SRUN.read(words.split(' ').map(Into::into)).expect("read"), Default::default());
         job::apply(&line, &mut draft).expect("applied");
         let (is_cyclic, may_overcommit) = (line.has("distribution"), line.has("overcommit"));
-        let demand = Demand { needs: draft.spec.resources, is_cyclic, may_overcommit, first_node: 0 };
-        let parts = lay_out(&shares(&[(2, 4), (1, 2)]), &demand, taken)?;
+        let demand = Demand { needs: draft.spec.resources, is_cyclic, may_overcommit, ..Demand::default() };
+        let parts = lay_out(&shares(&[(2, 4), (1, 2)]), &demand, taken, &[])?;
         Ok(Vec::from_iter(parts.iter().map(|part| format!("n{}{:?}", part.share + 1, part.ranks))).join(" "))
     }
 
@@ -153,7 +174,7 @@ mod tests {
             is_cyclic: bool,
         ) {
             let needs = Resources { ranks, nodes: nodes.map(|n| (n, n)), ranks_per_node, cpus_per_rank, ..Resources::default() };
-            if let Ok(parts) = lay_out(&shares(&figures), &Demand { needs, is_cyclic, ..Demand::default() }, &taken) {
+            if let Ok(parts) = lay_out(&shares(&figures), &Demand { needs, is_cyclic, ..Demand::default() }, &taken, &[]) {
                 let mut all = Vec::from_iter(parts.iter().flat_map(|part| part.ranks.clone()));
                 all.sort_unstable();
                 prop_assert!(all.iter().copied().eq(0..ranks.unwrap_or(all.len() as u32)));

@@ -1,9 +1,10 @@
 //! The steps that a job's script has started, in a file of its scratch folder.
 //!
-//! It gives each step its number, and lets steps that run side by side take different CPUs. The file is open and locked only for a
+//! It gives each step its number, and lets steps that run side by side take different CPUs and GPUs. The file is open and locked only for a
 //! moment, so that it does not tie the job to its node. If it cannot be used, each step is the first one.
 
-use super::layout::{self, Demand, Part};
+use super::gpus::{self, StepError, Taken};
+use super::layout::{Demand, Part};
 use nix::fcntl::{Flock, FlockArg};
 use nix::unistd::Pid;
 use queue_api::Share;
@@ -14,14 +15,37 @@ use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-/// How often a step that waits for CPUs looks again.
+/// How often a step that waits for CPUs or GPUs looks again.
 const PERIOD: Duration = Duration::from_millis(100);
 
 #[derive(Debug, Default, Serialize, Deserialize)]
 struct Contents {
     next: u32,
-    /// For each part of a step: the PID of its command, its share, and its CPUs.
-    running: Vec<(u32, usize, u32)>,
+    running: Vec<Claim>,
+}
+
+/// What one part of a step has taken.
+#[derive(Debug, Serialize, Deserialize)]
+struct Claim {
+    /// That of the step's command.
+    pid: u32,
+    share: usize,
+    cpus: u32,
+    gpus: Vec<u32>,
+}
+
+impl Claim {
+    fn of(part: &Part) -> Claim {
+        let gpus = if part.gpus.are_claimed { part.gpus.places.clone() } else { Vec::new() };
+        Claim { pid: std::process::id(), share: part.share, cpus: part.cpus, gpus }
+    }
+}
+
+/// What a step waits for if other steps have taken it.
+#[derive(Debug, Clone, Copy)]
+pub struct Waits {
+    pub for_cpus: bool,
+    pub for_gpus: bool,
 }
 
 pub struct Ledger {
@@ -54,7 +78,9 @@ impl Ledger {
         let (mut file, mut bytes) = (self.open(), Vec::new());
         file.iter_mut().for_each(|file| drop(file.read_to_end(&mut bytes)));
         let mut contents: Contents = serde_json::from_slice(&bytes).unwrap_or_default();
-        contents.running.retain(|(pid, ..)| nix::sys::signal::kill(Pid::from_raw(*pid as i32), None).is_ok());
+        contents
+            .running
+            .retain(|claim| nix::sys::signal::kill(Pid::from_raw(claim.pid as i32), None).is_ok());
         let result = change(&mut contents);
         if let Some((file, new)) = file.zip(serde_json::to_vec(&contents).ok().filter(|new| *new != bytes)) {
             let _ = file.write_all_at(&new, 0).and_then(|()| file.set_len(new.len() as u64));
@@ -67,24 +93,29 @@ impl Ledger {
         &mut self,
         shares: &[Share],
         demand: &Demand,
-        waits: bool,
-    ) -> Result<(u32, Vec<Part>), String> {
+        waits: Waits,
+    ) -> Result<(u32, Vec<Part>), StepError> {
         loop {
             let entered = self.change(|contents| {
-                let of_share =
-                    |share| contents.running.iter().filter(|it| it.1 == share).map(|it| it.2).sum();
-                let taken: Vec<u32> = (0..shares.len()).map(of_share).collect();
-                let parts = layout::lay_out(shares, demand, &taken)?;
-                let is_free = |part: &Part| {
-                    taken[part.share] == 0 || taken[part.share] + part.cpus <= shares[part.share].cpus
+                let mut taken = vec![Taken::default(); shares.len()];
+                for claim in contents.running.iter().filter(|claim| claim.share < shares.len()) {
+                    taken[claim.share].cpus += claim.cpus;
+                    taken[claim.share].gpus.extend(&claim.gpus);
+                }
+                let parts = gpus::lay_out(shares, demand, &taken)?;
+                let claims = Vec::from_iter(parts.iter().map(Claim::of));
+                let must_wait = |claim: &Claim| {
+                    let Taken { cpus, gpus } = &taken[claim.share];
+                    (waits.for_cpus && *cpus > 0 && cpus + claim.cpus > shares[claim.share].cpus)
+                        || (waits.for_gpus && claim.gpus.iter().any(|place| gpus.contains(place)))
                 };
-                if waits && !parts.iter().all(is_free) {
+                if claims.iter().any(must_wait) {
                     return Ok(None);
                 }
-                contents.running.extend(parts.iter().map(|part| (std::process::id(), part.share, part.cpus)));
+                contents.running.extend(claims);
                 let id = contents.next.max(self.first);
                 contents.next = id.saturating_add(1);
-                Ok::<_, String>(Some((id, parts)))
+                Ok::<_, StepError>(Some((id, parts)))
             });
             if let Some(step) = entered? {
                 self.is_entered = true;
@@ -98,7 +129,7 @@ impl Ledger {
 impl Drop for Ledger {
     fn drop(&mut self) {
         if self.is_entered {
-            self.change(|contents| contents.running.retain(|(pid, ..)| *pid != std::process::id()));
+            self.change(|contents| contents.running.retain(|claim| claim.pid != std::process::id()));
         }
     }
 }

@@ -1,13 +1,17 @@
 //! Steps: ranks that run in the foreground of a command, for `mosq run`, `srun`, `salloc` and `qrsh`.
 //!
-//! Outside a job, the command first waits for an `allocation`. The `layout` deals the ranks out to the job's nodes, and the
-//! `ledger` tells it what other steps have taken. Ranks on the command's own node are its `local` children, without any
+//! Outside a job, the command first waits for an `allocation`. The `layout` deals the ranks out to the job's nodes, `gpus` and
+//! `binding` add their GPUs, and the `ledger` tells both what other steps have taken.
+//!
+//! Ranks on the command's own node are its `local` children, without any
 //! connection, so that the job can still be moved and saved. All others are started by a `remote` launcher. Threads carry their
 //! `streams`, and report to the one loop of the `step` by `events`.
 
 mod allocation;
+mod binding;
 mod environment;
 mod events;
+mod gpus;
 mod layout;
 mod ledger;
 mod local;
@@ -17,13 +21,15 @@ mod step;
 mod streams;
 mod terminal;
 
+pub use binding::Binding;
+
 use crate::clock;
 use crate::draft::Draft;
 use crate::stop::{Ending, Stop, tell};
 use allocation::Allocation;
 use events::Events;
 use layout::{Demand, Part};
-use ledger::Ledger;
+use ledger::{Ledger, Waits};
 use queue_api::variables::{Inside, Variables};
 use queue_api::{Exit, Resources, StepEntry, Text, journal};
 use std::os::unix::fs::PermissionsExt;
@@ -48,6 +54,17 @@ impl From<Text> for Input {
             other => other.parse().map_or(Input::File(word), Input::Rank),
         }
     }
+}
+
+/// How a step gets GPUs, beside the numbers in its resources.
+#[derive(Debug, Default)]
+pub struct GpuOptions {
+    /// Absent: it follows from those numbers.
+    pub binding: Option<Binding>,
+    /// The command line says how many GPUs it wants, which may be none.
+    pub is_count_given: bool,
+    /// It does not wait for GPUs that other steps have claimed.
+    pub may_overlap: bool,
 }
 
 /// What a command wants to run.
@@ -76,6 +93,7 @@ pub struct Plan {
     pub may_overcommit: bool,
     /// So many of the job's nodes are left out.
     pub first_node: usize,
+    pub gpus: GpuOptions,
 }
 
 impl Plan {
@@ -99,6 +117,8 @@ impl Plan {
             (needs.ranks, needs.nodes) = (Some(1), None);
         }
         Demand {
+            binding: self.gpus.binding.clone(),
+            wants_no_gpus: self.gpus.is_count_given && !needs.asks_for_gpus(),
             needs,
             is_cyclic: self.is_cyclic,
             may_overcommit: self.may_overcommit,
@@ -112,9 +132,9 @@ pub fn shell() -> Text {
     std::env::var_os("SHELL").filter(|shell| !shell.is_empty()).map_or("/bin/sh".into(), Text::from)
 }
 
-fn impossible(plan: &Plan, job: u64, why: &str) -> Stop {
+fn impossible(plan: &Plan, job: u64, why: &gpus::StepError) -> Stop {
     match plan.tool {
-        "mosq" => Stop::Usage(why.into()),
+        "mosq" => Stop::Usage(why.to_string()),
         tool => Stop::Said(1, format!("{tool}: error: Unable to create step for job {job}: {why}")),
     }
 }
@@ -152,8 +172,11 @@ pub fn inside(plan: &Plan, inside: &Inside) -> Ending {
     let (placement, demand) = (&inside.placement, plan.demand(&plan.draft.spec.resources));
     let folder = std::env::var_os(journal::FOLDER).map(PathBuf::from);
     let outer = std::env::var("MOSQ_STEP").ok().and_then(|id| id.parse().ok());
-    // A step in a step would wait for ever for the CPUs of the outer one.
-    let waits = demand.needs.exclusive && outer.is_none();
+    // A step in a step would wait for ever for what the outer one has.
+    let waits = Waits {
+        for_cpus: demand.needs.exclusive && outer.is_none(),
+        for_gpus: !plan.gpus.may_overlap && outer.is_none(),
+    };
     let mut ledger = Ledger::new(folder.as_deref(), outer);
     let (id, layout) = ledger
         .enter(&placement.shares, &demand, waits)
@@ -166,11 +189,11 @@ pub fn inside(plan: &Plan, inside: &Inside) -> Ending {
 /// Waits for an allocation, and runs one step on all of it.
 pub fn as_new_job(plan: Plan) -> Ending {
     with_allocation(plan, |plan, allocation, inside, events| {
-        let demand = plan.demand(&Resources {
-            cpus_per_rank: plan.draft.spec.resources.cpus_per_rank,
-            ..Resources::default()
-        });
-        let parts = layout::lay_out(&inside.placement.shares, &demand, &[])
+        let needs = &plan.draft.spec.resources;
+        let whole = Resources { cpus_per_rank: needs.cpus_per_rank, ..Resources::default() };
+        let binding = plan.gpus.binding.clone().or_else(|| Some(gpus::implied_binding(&needs.gpus)));
+        let demand = Demand { binding, wants_no_gpus: false, ..plan.demand(&whole) };
+        let parts = gpus::lay_out(&inside.placement.shares, &demand, &[])
             .map_err(|why| impossible(plan, inside.placement.number, &why))?;
         run_recorded(plan, inside, 0, &parts, events, |entry| allocation.tell(vec![entry.clone()]))
     })

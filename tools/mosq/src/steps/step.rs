@@ -75,6 +75,8 @@ pub fn run(plan: &Plan, inside: &Inside, id: u32, parts: &[Part], events: &Event
 struct Seat {
     rank: u32,
     variables: Vec<Text>,
+    /// The places of its GPUs in its share.
+    gpus: Vec<u32>,
     file: Option<File>,
     sinks: [Sink; 2],
 }
@@ -135,7 +137,8 @@ impl Starter<'_> {
                 File::open(&path).map_err(|error| io::Error::other(format!("{}: {error}", path.display())))
             };
             let (file, variables) = (path.map(open).transpose()?, environment::of_rank(plan, rank, local));
-            Ok(Seat { rank, variables, file, sinks: [sink(0)?, sink(1)?] })
+            let gpus = self.parts[place].gpus.of_ranks[local].clone();
+            Ok(Seat { rank, variables, gpus, file, sinks: [sink(0)?, sink(1)?] })
         };
         let parts = self.parts.iter().enumerate();
         parts
@@ -162,6 +165,7 @@ impl Starter<'_> {
             environment: environment::of_part(self.plan, self.inside, self.id, self.parts, place),
             umask: self.plan.draft.launch.umask,
             ranks: seats.iter().map(|seat| (seat.rank, seat.variables.clone())).collect(),
+            gpus: seats.iter().map(|seat| (seat.rank, seat.gpus.clone())).collect(),
             terminal: has_terminal.then(terminal::size),
         };
         let (files, sinks): (Vec<_>, _) = seats.into_iter().map(|seat| (seat.file, seat.sinks)).unzip();
@@ -190,7 +194,8 @@ impl Starter<'_> {
             device(nix::sys::stat::fstat(stream)) == device(nix::sys::stat::stat("/dev/null"))
         };
         let is_shared = self.input == Input::All && self.count > 1 && !is_null(io::stdin());
-        for Seat { rank, variables, file, sinks } in seats {
+        for Seat { rank, mut variables, gpus, file, sinks } in seats {
+            variables.extend(environment::of_own_gpus(&gpus));
             let stdin = match file {
                 Some(file) => file.into(),
                 None if is_shared => Stdio::piped(),

@@ -1,0 +1,96 @@
+//! The GPUs of one run on this node: its access to them, their names for its programs, and what it uses of them.
+
+use super::group::Group;
+use crate::gpus::NodeGpus;
+use linux::gpus::{Gpu, GpuClass};
+use queue_api::gpus::{GpuId, GpuRuntime, GpuSelector, GpuUse};
+use std::time::{Duration, Instant};
+
+/// The longest time for which one sample counts. The daemon sends none while it restarts.
+const LONGEST_SAMPLE: Duration = Duration::from_secs(5);
+
+/// A share names a GPU that the node does not have.
+#[derive(Debug, thiserror::Error)]
+#[error("it has no GPU {} {}", .0.number, .0.uuid)]
+pub struct UnknownGpu(GpuId);
+
+/// The GPUs that a run holds.
+pub struct RunGpus {
+    own: Vec<GpuId>,
+    /// Its processes can open no others. This is false where the kernel refuses the filter.
+    is_confined: bool,
+    used: GpuUse,
+    sampled: Instant,
+}
+
+impl RunGpus {
+    /// Confines a new run to these GPUs.
+    pub fn new(own: &[GpuId], node: &NodeGpus, group: &Group) -> Result<RunGpus, UnknownGpu> {
+        let mut gpus =
+            RunGpus { own: Vec::new(), is_confined: true, used: GpuUse::default(), sampled: Instant::now() };
+        gpus.assign(own, node, group).map(|()| gpus)
+    }
+
+    /// Replaces the run's GPUs. Its processes keep the device files that they have open.
+    pub fn assign(&mut self, own: &[GpuId], node: &NodeGpus, group: &Group) -> Result<(), UnknownGpu> {
+        if let Some(unknown) = own.iter().find(|id| node.find(id).is_none()) {
+            return Err(UnknownGpu(unknown.clone()));
+        }
+        self.own = own.into();
+        self.confine(node, group);
+        Ok(())
+    }
+
+    /// Denies all other GPUs of the node, among them any that have appeared since the last call.
+    pub fn confine(&mut self, node: &NodeGpus, group: &Group) {
+        let denied = group.deny_devices(&node.foreign_files(&self.own));
+        if let Err(error) = &denied
+            && self.is_confined
+        {
+            tracing::warn!(%error, "a job can open GPUs that are not its own");
+        }
+        self.is_confined = denied.is_ok();
+    }
+
+    /// How the run's programs name its GPUs. Absent: the node has none.
+    pub fn selector(&self, node: &NodeGpus) -> Option<GpuSelector> {
+        let is_amd = node.all.values().next()?.class == GpuClass::Amd;
+        let runtime = if is_amd { GpuRuntime::Rocm } else { GpuRuntime::Cuda };
+        // A runtime numbers only the GPUs that a process can open. It gives no number to a MIG instance.
+        let is_relative = self.is_confined && !node.are_assumed && !self.own.iter().any(GpuId::is_instance);
+        let name = |(place, id): (usize, &GpuId)| match id.uuid.as_str() {
+            _ if is_relative => place.to_string(),
+            "" => id.number.to_string(),
+            uuid => uuid.into(),
+        };
+        Some(GpuSelector { runtime, names: self.own.iter().enumerate().map(name).collect() })
+    }
+
+    /// Adds the time since the last sample to the run's use.
+    pub fn sample(&mut self, node: &NodeGpus, group: &Group) {
+        let elapsed = std::mem::replace(&mut self.sampled, Instant::now()).elapsed().min(LONGEST_SAMPLE);
+        if self.own.is_empty() {
+            return;
+        }
+        let members = group.members();
+        let samples = self.own.iter().filter_map(|id| node.find(id)).map(|gpu| use_of(gpu, node, &members));
+        let (percent, bytes) = samples.fold((0, 0), |sum, one| (sum.0 + one.0, sum.1 + one.1));
+        let busy_ms = elapsed.as_millis() as u64 * u64::from(percent) / 100;
+        self.used = self.used.then(GpuUse { busy_ms, peak_bytes: bytes });
+    }
+
+    pub fn used(&self) -> GpuUse {
+        self.used
+    }
+}
+
+/// The percentage of a GPU's time and the bytes of its memory that these processes use.
+fn use_of(gpu: &Gpu, node: &NodeGpus, members: &[i32]) -> (u32, u64) {
+    let whole_percent = gpu.busy_percent.unwrap_or(0);
+    if gpu.class == GpuClass::Amd {
+        return (whole_percent, gpu.memory.map_or(0, |memory| memory.used_bytes));
+    }
+    let own = node.processes.iter().filter(|it| it.uuid == gpu.uuid && members.contains(&it.pid));
+    let percent: u32 = own.clone().map(|process| process.busy_percent.unwrap_or(whole_percent)).sum();
+    (percent.min(100), own.map(|process| process.bytes).sum())
+}

@@ -1,0 +1,172 @@
+//! Which GPUs a task gets, and which are in service.
+//!
+//! The scheduler only counts. It knows GPUs as the counted resource [`GPU`], without those that have failed. If a node has several
+//! types, each is a further counted resource, which a task that asks for this type needs too. Any other type only limits the nodes.
+
+use super::Server;
+use super::nodes::Node;
+use crate::store::records::JobRecord;
+use queue_api::gpus::{GPU, GpuEntry, GpuId};
+use queue_api::{State, TaskId};
+
+/// The name of the counted resource for GPUs of a type.
+pub fn resource_of(kind: &str) -> String {
+    format!("{GPU}:{kind}")
+}
+
+/// The type of GPUs that a counted resource stands for.
+pub fn kind_of(resource: &str) -> Option<&str> {
+    resource.strip_prefix(GPU)?.strip_prefix(':')
+}
+
+/// The types among these GPUs, if there are several.
+pub fn mixed_kinds(gpus: &[GpuEntry]) -> impl Iterator<Item = &str> {
+    let kinds = gpus.iter().map(|gpu| gpu.id.kind.as_str()).filter(|kind| !kind.is_empty());
+    let first = kinds.clone().next();
+    let is_mixed = kinds.clone().any(|kind| Some(kind) != first);
+    kinds.filter(move |_| is_mixed)
+}
+
+impl Node {
+    pub fn gpus(&self) -> &[GpuEntry] {
+        self.offer.as_ref().map_or(&[], |offer| &offer.gpus)
+    }
+
+    /// Whether a GPU of this node serves a task that asks for a type. If no GPU here has the type, a class of the node stands for all.
+    pub fn serves(&self, gpu: &GpuId, kind: &str) -> bool {
+        gpu.kind.eq_ignore_ascii_case(kind)
+            || (self.has_class(kind) && !self.gpus().iter().any(|it| it.id.kind.eq_ignore_ascii_case(kind)))
+    }
+
+    /// Whether a GPU is in service. It counts as that until the node has reported.
+    pub fn is_in_service(&self, id: &GpuId) -> bool {
+        self.offer.is_none() || self.gpus().iter().any(|gpu| gpu.id.is(id) && gpu.fault.is_none())
+    }
+}
+
+/// Chooses `count` of the free GPUs. It prefers whole GPUs, then types that no waiting job asks for, then GPUs of one type.
+fn choose(mut free: Vec<GpuId>, count: usize, awaited: &[&str]) -> Option<Vec<GpuId>> {
+    let kinds = Vec::from_iter(free.iter().map(|gpu| gpu.kind.clone()));
+    free.sort_by_cached_key(|gpu| {
+        let is_awaited = awaited.iter().any(|kind| kind.eq_ignore_ascii_case(&gpu.kind));
+        let are_too_few = kinds.iter().filter(|kind| **kind == gpu.kind).count() < count;
+        (gpu.is_instance(), is_awaited, are_too_few, gpu.kind.clone(), gpu.number)
+    });
+    let mut chosen = free.get(..count)?.to_vec();
+    chosen.sort_by_key(|gpu| gpu.number);
+    Some(chosen)
+}
+
+impl Server {
+    /// The GPUs of a node that tasks hold.
+    fn held_gpus(&self, node: usize) -> Vec<(&GpuId, TaskId)> {
+        let here = self.runs.values().filter(|run| run.shares.iter().any(|share| share.node == node));
+        let mut held = Vec::new();
+        for run in here {
+            let Some(job) = self.jobs.get(run.job) else { continue };
+            let shares = job.live.get(&run.index).into_iter().flat_map(|task| &task.shares);
+            let gpus =
+                shares.filter(|share| share.node == self.nodes[node].name).flat_map(|share| &share.gpus);
+            held.extend(gpus.map(|gpu| (gpu, job.record.task_id(run.index))));
+        }
+        held
+    }
+
+    /// The GPUs of a node, each with the task that holds it.
+    pub(super) fn gpu_entries(&self, node: usize) -> Vec<GpuEntry> {
+        let gpus = self.nodes[node].gpus();
+        let held = if gpus.is_empty() { Vec::new() } else { self.held_gpus(node) };
+        let holder = |gpu: &GpuEntry| held.iter().find(|(id, _)| id.is(&gpu.id)).map(|(_, task)| *task);
+        gpus.iter().map(|gpu| GpuEntry { task: holder(gpu), ..gpu.clone() }).collect()
+    }
+
+    /// The GPUs that a job gets on a node, where it asks for `count`. `None`: too few of its type are free.
+    pub(super) fn choose_gpus(&self, job: &JobRecord, node: usize, count: u32) -> Option<Vec<GpuId>> {
+        let (resources, here) = (&job.spec.resources, &self.nodes[node]);
+        // A guest cannot use the devices of its host.
+        let takes_all = resources.exclusive && (job.is_shared || here.name == job.submit_node);
+        if count == 0 && !takes_all {
+            return Some(Vec::new());
+        }
+        let free = self.gpu_entries(node).into_iter().filter(|gpu| gpu.fault.is_none() && gpu.task.is_none());
+        let suits = |gpu: &GpuId| resources.gpus.kind.as_ref().is_none_or(|kind| here.serves(gpu, kind));
+        let free = Vec::from_iter(free.map(|gpu| gpu.id).filter(suits));
+        if takes_all {
+            return (free.len() >= count as usize).then_some(free);
+        }
+        let mut awaited = Vec::new();
+        if mixed_kinds(here.gpus()).next().is_some() {
+            let waiting = self.jobs.iter().filter(|job| !job.waiting.is_empty() && job.obstacle.is_none());
+            awaited.extend(waiting.filter_map(|job| job.record.spec.resources.gpus.kind.as_deref()));
+        }
+        choose(free, count as usize, &awaited)
+    }
+
+    /// Counts anew what the runs hold after a node's GPUs have changed, and notes in each task which of its GPUs has failed.
+    pub(super) fn recount_gpus(&mut self) {
+        let mut failures = Vec::new();
+        for run in self.runs.values_mut() {
+            let task = self.jobs.get(run.job).and_then(|job| job.live.get(&run.index));
+            let Some(task) = task.filter(|task| task.state == State::Running) else { continue };
+            for (counted, share) in run.shares.iter_mut().zip(&task.shares) {
+                counted.amount.counted = self.nodes.held(counted.node, share);
+                let own = self.nodes[counted.node]
+                    .gpus()
+                    .iter()
+                    .filter(|gpu| share.gpus.iter().any(|id| id.is(&gpu.id)));
+                for (number, fault) in own.filter_map(|gpu| Some((gpu.id.number, gpu.fault?))) {
+                    failures.push((
+                        run.serial,
+                        format!("its GPU {number} on {} has failed: {fault}", share.node),
+                    ));
+                }
+            }
+        }
+        for (serial, note) in failures {
+            self.change_task(serial, |task| task.note = Some(note));
+        }
+        self.has_news = true;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use proptest::prelude::*;
+    use proptest::test_runner::RngSeed;
+
+    fn gpus(kinds: &[&str]) -> Vec<GpuId> {
+        let gpu = |(number, kind): (u32, &&str)| GpuId {
+            number,
+            uuid: format!("{}-{number}", if kind.contains('.') { "MIG" } else { "GPU" }),
+            kind: kind.to_string(),
+            ..GpuId::default()
+        };
+        (0..).zip(kinds).map(gpu).collect()
+    }
+
+    #[test]
+    fn a_job_without_a_type_gets_whole_gpus_of_one_type_that_nobody_waits_for() {
+        let numbers = |count, awaited: &[&str]| {
+            let chosen = choose(gpus(&["a100_3g.20gb", "a100", "t4", "t4"]), count, awaited)?;
+            Some(Vec::from_iter(chosen.iter().map(|gpu| gpu.number)))
+        };
+        assert_eq!(numbers(1, &[]), Some(vec![1]));
+        assert_eq!(numbers(1, &["A100"]), Some(vec![2]));
+        assert_eq!(numbers(2, &[]), Some(vec![2, 3]));
+        assert_eq!(numbers(5, &[]), None);
+    }
+
+    proptest! {
+        #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(1), failure_persistence: None, ..ProptestConfig::default() })]
+        #[test]
+        fn the_chosen_gpus_are_distinct_and_as_many_as_were_asked_for(
+            kinds in prop::collection::vec(prop::sample::select(vec!["t4", "h200", "a100_1g.5gb"]), 0..8),
+            count in 0..9usize,
+        ) {
+            let chosen = choose(gpus(&kinds), count, &["t4"]);
+            prop_assert_eq!(chosen.as_ref().map(Vec::len), (count <= kinds.len()).then_some(count));
+            prop_assert!(chosen.unwrap_or_default().is_sorted_by(|one, other| one.number < other.number));
+        }
+    }
+}
