@@ -66,6 +66,12 @@ a_job_without_gpus_stays_confined_at_another_home() {
   is "$(cat out)" /
 }
 
+a_service_and_its_check_get_no_gpu() {
+  mosctl service start idle --check-command 'sh reach >>checked' -- sh -c 'sh reach >served; sleep 600'
+  await test -s checked -a -s served
+  is "$(cat served) $(head -n 1 checked)" "/ /"
+}
+
 steps_and_ranks_get_their_share() {
   rank='echo $SLURMD_NODENAME:$SLURM_PROCID:$CUDA_VISIBLE_DEVICES'
   echo "$rank" >rank

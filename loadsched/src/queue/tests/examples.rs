@@ -21,6 +21,16 @@ fn a_second_user_overtakes_a_long_array() {
 }
 
 #[test]
+fn a_counted_resource_weighs_as_many_cpus() {
+    let mut cluster = Cluster::new(1, 4, 4);
+    cluster.nodes[0].total.counted[0] = 2;
+    let mut with_gpu = Task { count: 2, ..task(1, 0) };
+    with_gpu.shape.counted[0] = 1;
+    cluster.waiting = vec![with_gpu, Task { user: 1, count: 5, ..task(1, 0) }];
+    assert_eq!(started(&cluster.step()), [0, 1, 1, 1]);
+}
+
+#[test]
 fn urgency_and_priority_come_before_fair_share() {
     let mut cluster = Cluster::new(1, 4, 4);
     cluster.usage.add(0, 1e12, 0);

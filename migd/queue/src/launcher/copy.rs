@@ -2,6 +2,7 @@
 
 use super::checkpoints::Checkpoints;
 use super::files::Scratch;
+use super::gpus::CheckGroup;
 use super::health::{self, Demand};
 use super::run::Run;
 use super::spawn::GO;
@@ -258,6 +259,7 @@ impl Copy {
     async fn check(&self) {
         let (mut health, mut failures, mut passed) = (Health::Starting, 0, None);
         let (mut demand, mut told) = (Demand::default(), Instant::now());
+        let mut check_group = CheckGroup::default();
         loop {
             let (Some(begun), Some(place), false) =
                 (self.begun.get(), self.launcher.place_of(self.serial), self.is_away())
@@ -268,8 +270,9 @@ impl Copy {
                 sleep(SOON).await;
                 continue;
             };
-            let outcome =
-                health::check(&self.duty.service.check, self.endpoint, &place.work, &self.variables()).await;
+            let check = &self.duty.service.check;
+            let group = check_group.confined(check, &self.launcher.groups, &self.launcher.gpus());
+            let outcome = health::check(check, self.endpoint, &place.work, &self.variables(), group).await;
             let (before, runnable) = (health, demand.runnable(&place.group.members()));
             drop(place);
             match outcome {

@@ -1,9 +1,10 @@
 //! The GPUs of one run on this node: its access to them, their names for its programs, and what it uses of them.
 
-use super::group::Group;
+use super::group::{Group, Groups};
 use crate::gpus::NodeGpus;
 use linux::gpus::{Gpu, GpuClass};
 use queue_api::gpus::{GpuId, GpuRuntime, GpuSelector, GpuUse};
+use queue_api::services::Check;
 use std::time::{Duration, Instant};
 
 /// The longest time for which one sample counts. The daemon sends none while it restarts.
@@ -81,6 +82,21 @@ impl RunGpus {
 
     pub fn used(&self) -> GpuUse {
         self.used
+    }
+}
+
+/// The control group of the commands that check a service's copy. They are no part of its run, and get no GPU either.
+#[derive(Default)]
+pub struct CheckGroup(Option<Group>);
+
+impl CheckGroup {
+    /// The group, which denies all GPUs of the node. Absent: the check needs none, or it cannot be made.
+    pub fn confined(&mut self, check: &Check, groups: &Groups, node: &NodeGpus) -> Option<&Group> {
+        if self.0.is_none() && matches!(check, Check::Command(_)) && !node.all.is_empty() {
+            self.0 = groups.take(None).ok();
+        }
+        // If the kernel refuses the filter, the copy's own run has logged that.
+        self.0.as_ref().filter(|group| group.deny_devices(&node.foreign_files(&[])).is_ok())
     }
 }
 

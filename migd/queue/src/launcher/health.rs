@@ -1,5 +1,6 @@
 //! Measures a copy of a service: whether it passes its check, and how much it wants of the CPUs.
 
+use super::group::Group;
 use super::spawn::Plan;
 use crate::link::Work;
 use queue_api::Text;
@@ -23,6 +24,7 @@ pub async fn check(
     endpoint: SocketAddr,
     work: &Work,
     variables: &[Text],
+    group: Option<&Group>,
 ) -> Result<(), String> {
     let ask = async {
         let mut stream = TcpStream::connect(endpoint).await?;
@@ -42,7 +44,7 @@ pub async fn check(
     };
     match check {
         Check::None => Ok(()),
-        Check::Command(line) => run(line, work, variables).await,
+        Check::Command(line) => run(line, work, variables, group).await,
         Check::Tcp | Check::Http(_) => {
             let outcome = timeout(LIMIT, ask).await.unwrap_or_else(|late| Err(late.into()));
             outcome.map_err(|error| format!("{endpoint}: {error}"))
@@ -54,10 +56,11 @@ fn status(answer: &[u8]) -> Option<u16> {
     str::from_utf8(answer.strip_prefix(b"HTTP/1.")?.get(2..5)?).ok()?.parse().ok()
 }
 
-async fn run(line: &Text, work: &Work, variables: &[Text]) -> Result<(), String> {
+async fn run(line: &Text, work: &Work, variables: &[Text], group: Option<&Group>) -> Result<(), String> {
     let words = [OsStr::new("/bin/sh"), OsStr::new("-c"), line.os()];
     let variables = work.launch.environment.iter().chain(variables).collect();
     let plan = Plan {
+        group,
         variables,
         umask: work.launch.umask,
         ..Plan::of(&work.owner, words, work.launch.folder.path())

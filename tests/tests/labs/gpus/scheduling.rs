@@ -30,6 +30,13 @@ fn a_job_without_gpus_stays_confined_at_another_home() {
 }
 
 #[test]
+fn a_service_and_its_check_get_no_gpu() {
+    require_labs!();
+    let lab = cluster(&[&[H200]], &[]);
+    play(&lab, &lab.user(), "a_service_and_its_check_get_no_gpu");
+}
+
+#[test]
 fn steps_and_ranks_get_their_share() {
     require_labs!();
     let lab = cluster(&[&[H200; 2], &[H200; 2]], &[]);

@@ -183,13 +183,15 @@ impl<'a> Row<'a> {
         self.of_use(self.size(bytes, format!("{}K", bytes >> 10)))
     }
 
-    /// The task's whole use. `gpuutil` is the sum of its GPUs' mean percentages.
-    fn usage(&self) -> String {
+    /// The task's whole use, divided among so many ranks. `gpuutil` is the sum of its GPUs' mean percentages.
+    fn usage(&self, ranks: u32) -> String {
         let Entry { cpu_ms, peak_bytes, gpus, gpu_use, elapsed_ms, .. } = self.entry;
-        let percent = (gpu_use.busy_ms * 100 + elapsed_ms / 2).checked_div(*elapsed_ms).unwrap_or(0);
-        let of_gpus = format!(",gres/gpumem={},gres/gpuutil={percent}", terms::size(gpu_use.peak_bytes));
+        let [cpu_ms, bytes, busy_ms, gpu_bytes] = [*cpu_ms, *peak_bytes, gpu_use.busy_ms, gpu_use.peak_bytes]
+            .map(|it| it / u64::from(ranks.max(1)));
+        let percent = (busy_ms * 100 + elapsed_ms / 2).checked_div(*elapsed_ms).unwrap_or(0);
+        let of_gpus = format!(",gres/gpumem={},gres/gpuutil={percent}", terms::size(gpu_bytes));
         let of_gpus = if *gpus > 0 { of_gpus.as_str() } else { "" };
-        self.of_use(format!("cpu={}{of_gpus},mem={}K", clock::full_span(cpu_ms / 1000), peak_bytes >> 10))
+        self.of_use(format!("cpu={}{of_gpus},mem={}K", clock::full_span(cpu_ms / 1000), bytes >> 10))
     }
 
     fn state(&self) -> String {
@@ -318,7 +320,8 @@ const FIELDS: &[Field] = &[
     ("TotalCPU", 10, |row| {
         if row.is_task() { cpu_time(row.entry.cpu_ms) } else { row.of_use(cpu_time(row.entry.cpu_ms)) }
     }),
-    ("TRESUsageInTot", 14, |row| row.usage()),
+    ("TRESUsageInAve", 14, |row| row.usage(row.step().map_or(1, |step| step.ranks))),
+    ("TRESUsageInTot", 14, |row| row.usage(1)),
     ("UID", 6, |row| row.of_job(row.entry.uid)),
     ("User", 9, |row| row.of_job(&row.entry.user)),
 ];

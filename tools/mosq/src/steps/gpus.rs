@@ -224,7 +224,7 @@ mod tests {
             let needs = Resources { ranks, counted, gpus: GpuNeeds { total, per_rank, ..GpuNeeds::default() }, ..Resources::default() };
             let demand = Demand { needs, ..Demand::default() };
             let Ok(parts) = lay_out(&shares(&present), &demand, &[Taken { cpus: 0, gpus: claimed }]) else { return Ok(()) };
-            prop_assert!(total.is_none_or(|total| total as usize == parts.iter().map(|part| part.gpus.places.len()).sum()));
+            prop_assert!(total.is_none_or(|total| total as usize == parts.iter().map(|part| part.gpus.places.len()).sum::<usize>()));
             for Part { share, gpus, .. } in &parts {
                 prop_assert!(gpus.places.is_sorted_by(|a, b| a < b) && gpus.places.iter().all(|place| *place < present[*share]));
                 prop_assert!(per_node.is_none_or(|count| count as usize == gpus.places.len()));

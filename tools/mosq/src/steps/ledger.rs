@@ -31,6 +31,7 @@ struct Claim {
     pid: u32,
     share: usize,
     cpus: u32,
+    #[serde(default)]
     gpus: Vec<u32>,
 }
 
