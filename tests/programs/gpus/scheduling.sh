@@ -130,11 +130,21 @@ a_failed_gpu_is_out_of_service_until_it_is_well() {
 }
 
 a_driver_that_hangs_holds_up_nothing_else() {
-  is "$(srun --gres gpu:1 sh reach)" 0/0
+  mosq submit --gres gpu:1 -o out sh -c 'sh reach; until [ -e again ]; do sleep 0.1; done; sh reach' >id
+  await test -s out
   touch $gpus/hangs
   await prints "out of service: the driver does not answer" mosq nodes
   is "$(srun sh reach)" /
+}
+
+# Follows that situation and a restart of the daemon, which learns of no GPU. The job still has its own and no other.
+a_job_stays_confined_while_the_driver_hangs() {
+  await prints "^node1 up.* - -$" mosq nodes
+  touch again
+  mosq wait "$(cat id)"
+  is "$(xargs <out)" "0/0 0/0"
   rm $gpus/hangs
+  await prints "^node1 0 h200 .* ok" mosq nodes
   is "$(srun --gres gpu:1 sh reach)" 0/0
 }
 

@@ -9,7 +9,7 @@ use linux::control_groups::devices::CharDevice;
 use linux::gpus::{Gpu, ProcessUse};
 use queue_api::gpus::{GpuEntry, GpuId};
 use serde::{Deserialize, Serialize};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 /// The GPUs of a node, as they were seen last.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -48,10 +48,9 @@ impl NodeGpus {
         self.all.iter().find(is_it).map(|(_, gpu)| gpu)
     }
 
-    /// The device files that a job with these GPUs must not open. MIG instances of one GPU have a file in common.
-    pub fn foreign_files(&self, own: &[GpuId]) -> BTreeSet<CharDevice> {
-        let own = Vec::from_iter(own.iter().filter_map(|id| self.find(id)).flat_map(|gpu| &gpu.files));
-        self.all.values().flat_map(|gpu| &gpu.files).filter(|file| !own.contains(file)).copied().collect()
+    /// The device files of all GPUs.
+    pub fn files(&self) -> impl Iterator<Item = CharDevice> {
+        self.all.values().flat_map(|gpu| &gpu.files).copied()
     }
 }
 
@@ -60,18 +59,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_mig_instance_keeps_the_file_of_its_gpu_and_loses_those_of_its_siblings() {
-        let file = |minor| CharDevice { major: 1, minor };
-        let gpu = |uuid: &str, minors: &[u32]| Gpu {
-            uuid: uuid.into(),
-            files: minors.iter().copied().map(file).collect(),
-            ..Gpu::default()
+    fn a_gpu_is_found_by_its_uuid_even_if_its_number_has_changed() {
+        let all =
+            (0..).zip(["GPU-a", "GPU-b", "GPU-c"].map(|uuid| Gpu { uuid: uuid.into(), ..Gpu::default() }));
+        let node = NodeGpus { all: all.collect(), ..NodeGpus::default() };
+        let find = |number, uuid: &str| {
+            Some(&*node.find(&GpuId { number, uuid: uuid.into(), ..GpuId::default() })?.uuid)
         };
-        let all = (0..).zip([gpu("MIG-a", &[0, 10]), gpu("MIG-b", &[0, 11]), gpu("GPU-c", &[1])]).collect();
-        let node = NodeGpus { all, ..NodeGpus::default() };
-        let offered = node.offer(Some(2));
-        assert_eq!(offered.len(), 2);
-        assert_eq!(node.foreign_files(&[offered[1].id.clone()]), [1, 10].map(file).into());
-        assert_eq!(node.foreign_files(&[]), [0, 1, 10, 11].map(file).into());
+        assert_eq!([find(0, "GPU-b"), find(2, ""), find(0, "GPU-x")], [Some("GPU-b"), Some("GPU-c"), None]);
+        assert_eq!([None, Some(2)].map(|configured| node.offer(configured).len()), [3, 2]);
     }
 }

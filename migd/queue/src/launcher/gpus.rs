@@ -2,9 +2,11 @@
 
 use super::group::{Group, Groups};
 use crate::gpus::NodeGpus;
+use linux::control_groups::devices::CharDevice;
 use linux::gpus::{Gpu, GpuClass};
 use queue_api::gpus::{GpuId, GpuRuntime, GpuSelector, GpuUse};
 use queue_api::services::Check;
+use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 /// The longest time for which one sample counts. The daemon sends none while it restarts.
@@ -18,6 +20,10 @@ pub struct UnknownGpu(GpuId);
 /// The GPUs that a run holds.
 pub struct RunGpus {
     own: Vec<GpuId>,
+    /// The device files of `own`. MIG instances of one GPU have a file in common.
+    own_files: BTreeSet<CharDevice>,
+    /// Those of all GPUs that the node has had during the run. A daemon that restarts while the driver hangs knows of none.
+    known_files: BTreeSet<CharDevice>,
     /// Its processes can open no others. This is false where the kernel refuses the filter.
     is_confined: bool,
     used: GpuUse,
@@ -27,16 +33,22 @@ pub struct RunGpus {
 impl RunGpus {
     /// Confines a new run to these GPUs.
     pub fn new(own: &[GpuId], node: &NodeGpus, group: &Group) -> Result<RunGpus, UnknownGpu> {
-        let mut gpus =
-            RunGpus { own: Vec::new(), is_confined: true, used: GpuUse::default(), sampled: Instant::now() };
+        let mut gpus = RunGpus {
+            own: Vec::new(),
+            own_files: BTreeSet::new(),
+            known_files: BTreeSet::new(),
+            is_confined: true,
+            used: GpuUse::default(),
+            sampled: Instant::now(),
+        };
         gpus.assign(own, node, group).map(|()| gpus)
     }
 
     /// Replaces the run's GPUs. Its processes keep the device files that they have open.
     pub fn assign(&mut self, own: &[GpuId], node: &NodeGpus, group: &Group) -> Result<(), UnknownGpu> {
-        if let Some(unknown) = own.iter().find(|id| node.find(id).is_none()) {
-            return Err(UnknownGpu(unknown.clone()));
-        }
+        let found = own.iter().map(|id| node.find(id).ok_or_else(|| UnknownGpu(id.clone())));
+        let found = found.collect::<Result<Vec<_>, _>>()?;
+        self.own_files = found.iter().flat_map(|gpu| &gpu.files).copied().collect();
         self.own = own.into();
         self.confine(node, group);
         Ok(())
@@ -44,7 +56,8 @@ impl RunGpus {
 
     /// Denies all other GPUs of the node, among them any that have appeared since the last call.
     pub fn confine(&mut self, node: &NodeGpus, group: &Group) {
-        let denied = group.deny_devices(&node.foreign_files(&self.own));
+        self.known_files.extend(node.files());
+        let denied = group.deny_devices(&(&self.known_files - &self.own_files));
         if let Err(error) = &denied
             && self.is_confined
         {
@@ -96,7 +109,7 @@ impl CheckGroup {
             self.0 = groups.take(None).ok();
         }
         // If the kernel refuses the filter, the copy's own run has logged that.
-        self.0.as_ref().filter(|group| group.deny_devices(&node.foreign_files(&[])).is_ok())
+        self.0.as_ref().filter(|group| group.deny_devices(&node.files().collect()).is_ok())
     }
 }
 

@@ -60,7 +60,10 @@ fn a_failed_gpu_is_out_of_service_until_it_is_well() {
 #[ignore = "long"]
 fn a_driver_that_hangs_holds_up_nothing_else() {
     require_labs!();
-    play(&cluster(&[&[H200]], &[]), "root", "a_driver_that_hangs_holds_up_nothing_else");
+    let lab = cluster(&[&[H200; 2]], &[]);
+    play(&lab, "root", "a_driver_that_hangs_holds_up_nothing_else");
+    lab.verb("restart", &["--daemon", "node1"]).ok();
+    play(&lab, "root", "a_job_stays_confined_while_the_driver_hangs");
 }
 
 #[test]

@@ -114,6 +114,26 @@ fn another_node_takes_the_queue_over_with_postgresql() {
     lab.sh(other, &format!("mosq wait {} && test -e /data/next", next.trim())).ok();
 }
 
+#[test]
+fn sums_of_format_2_in_postgresql_get_the_columns_for_gpus() {
+    require_labs!();
+    let Some(postgres) = Postgres::start() else { return skips::skip_this(NO_POSTGRES) };
+    let format_2 = r#"CREATE TABLE meta (name TEXT PRIMARY KEY, body TEXT NOT NULL);
+        INSERT INTO meta VALUES ('queue', '{"format":2,"epoch":1,"numbers_below":1001,"nodes":[]}');
+        CREATE TABLE usage (
+            hour_ms BIGINT NOT NULL, uid BIGINT NOT NULL, user_name TEXT NOT NULL, account TEXT NOT NULL, tasks BIGINT NOT NULL,
+            reserved_cpu_ms BIGINT NOT NULL, cpu_ms BIGINT NOT NULL, peak_bytes BIGINT NOT NULL,
+            PRIMARY KEY (hour_ms, uid, user_name, account));
+        INSERT INTO usage VALUES (1700002800000, 0, 'root', '', 5, 11, 2, 4096)"#;
+    let mut psql = Command::new(postgres.programs.join("psql"));
+    Ran::of(psql.args(["-U", "mosq", "-d", "postgres", "-c", format_2, "-h"]).arg(postgres.folder.path()))
+        .ok();
+    let lab = cluster(&["queue.resources.gpu=1", &postgres.setting()]);
+    lab.sh("node1", "cd /data; mosq run --gres gpu:1 sleep 0.1").ok();
+    let sum = &lab.json("node1", "mosq usage --since 2020-01-01 --json")[0];
+    assert!(sum["tasks"] == 6 && sum["reserved_gpu_ms"].as_u64() >= Some(100), "{sum}");
+}
+
 /// Kills daemons, nodes and the database at random while jobs with dependencies are submitted and run. `QUEUE_JOBS` and
 /// `QUEUE_SEED` choose the run.
 fn survive_kills(lab: &Lab, postgres: Option<&Postgres>) {

@@ -118,7 +118,8 @@ fn the_database_of_format_1_opens() {
         lab.sh("node1", "mosq release 3 && mosq wait 3 && cat /data/mosq-3.out").ok().lines().last(),
         Some("kept as stored")
     );
-    // The sums of the old format and that of the new job are in one table.
+    // The sums of the two stored jobs have the columns for GPUs now, as that of the third has.
     let sums = lab.json("node1", "mosq usage --since 2020-01-01 --json");
-    assert_eq!((sums[0]["tasks"].as_u64(), sums[0]["reserved_gpu_ms"].as_u64()), (Some(3), Some(0)));
+    let total = |name| sums.as_array()?.iter().map(|sum| sum[name].as_u64()).sum::<Option<u64>>();
+    assert_eq!((total("tasks"), total("reserved_gpu_ms")), (Some(3), Some(0)));
 }

@@ -4,7 +4,7 @@
 
 use super::binding::{Binding, BindingError};
 use super::layout::{self, Demand, Part};
-use queue_api::gpus::GpuNeeds;
+use queue_api::gpus::{GpuConflict, GpuNeeds};
 use queue_api::{Resources, Share};
 
 /// The GPUs of a step on one node.
@@ -39,10 +39,16 @@ pub enum StepError {
     TooFewCpus(u64),
     #[error(transparent)]
     Binding(#[from] BindingError),
+    #[error(transparent)]
+    Conflict(GpuConflict),
 }
 
 /// Lays a step out with its GPUs. If the GPUs that no other step has claimed are too few, it shares those with the fewest claims.
 pub fn lay_out(shares: &[Share], demand: &Demand, taken: &[Taken]) -> Result<Vec<Part>, StepError> {
+    // The other conflicts concern the choice of nodes, which a step takes from its job.
+    if let Err(conflict @ (GpuConflict::BothRatios | GpuConflict::BothCpuCounts)) = demand.needs.bundles() {
+        return Err(StepError::Conflict(conflict));
+    }
     let cpus = Vec::from_iter(taken.iter().map(|taken| taken.cpus));
     let mut parts = if demand.needs.asks_for_gpus() {
         claim(shares, demand, taken, &cpus)?
@@ -209,6 +215,7 @@ mod tests {
         for words in ["--gres=gpu:3", "--gres=gpu:h200:1", "-n5 --gpus-per-task=1", "-n1 -G3", "-G5"] {
             assert!(matches!(laid_out(words, &[]), Err(StepError::TooFewGpus(_))), "{words}");
         }
+        assert!(matches!(laid_out("--gpus-per-task=1 --ntasks-per-gpu=2", &[]), Err(StepError::Conflict(_))));
         assert!(matches!(laid_out("-G1 --cpus-per-gpu=5", &[]), Err(StepError::TooFewCpus(5))));
     }
 
