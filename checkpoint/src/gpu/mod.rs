@@ -206,6 +206,15 @@ impl Gpus {
         Ok(!suspended.is_empty())
     }
 
+    /// Fails unless this program's control groups and machine have room for the GPU memory in these images.
+    pub fn check_host_memory(images: &[ProcessImage]) -> Result<(), GpuError> {
+        let records = images.iter().filter_map(|image| image.supplement.gpu.as_ref());
+        match records.map(|record| record.staged_bytes).fold(0, u64::saturating_add) {
+            0 => Ok(()),
+            wanted => process::check_room(images[0].pid, std::process::id() as i32, wanted),
+        }
+    }
+
     /// Gives GPUs to processes that have been rebuilt from these images, and have not run yet. `stream` has been read to its end.
     /// A trial only checks that the GPUs are there.
     pub fn restore(

@@ -44,6 +44,12 @@ impl Observer for DuringCall<'_> {
     }
 }
 
+/// Fails unless the process `pid` can get so many more bytes, within the limits of the process `limited`.
+pub fn check_room(pid: i32, limited: i32, wanted: u64) -> Result<(), GpuError> {
+    let room = room_of(limited).saturating_sub(MARGIN);
+    if wanted > room { Err(GpuError::NoHostMemory { pid, wanted, room }) } else { Ok(()) }
+}
+
 /// Claims a process, and returns the TID of its restore thread. `None`: it does not use CUDA.
 fn claim(driver: &mut Driver, pid: i32) -> Result<Option<i32>, GpuError> {
     let told: Option<i32> = driver.ask(&Request::Claim(pid)).map_err(|error| GpuError::Driver(pid, error))?;
@@ -131,8 +137,7 @@ impl CudaProcess {
 
     /// Fails unless the process has room for a further copy of its GPU memory.
     pub fn check_host_memory(&self) -> Result<(), GpuError> {
-        let (pid, wanted, room) = (self.pid, self.image.bytes(), room_of(self.pid).saturating_sub(MARGIN));
-        if wanted > room { Err(GpuError::NoHostMemory { pid, wanted, room }) } else { Ok(()) }
+        check_room(self.pid, self.pid, self.image.bytes())
     }
 
     /// Gives the process a staging area without pages.

@@ -13,11 +13,12 @@ from typing import Any
 
 from jobs import HERE, PATIENCE, Folder, until
 
+MOSLAB = os.environ.get("MOSLAB", "moslab")
 DATA = Path(f"/var/lib/moslab/{os.environ.get('MOSLAB_NAME')}/shared/data")
 
 
 def sh(line: str, node: str = "node1", user: str = "nobody", status: int = 0) -> str:
-    done = subprocess.run(["moslab", "exec", "--user", user, node, "--", "bash", "-c", line], stdin=subprocess.DEVNULL,
+    done = subprocess.run([MOSLAB, "exec", "--user", user, node, "--", "bash", "-c", line], stdin=subprocess.DEVNULL,
                           stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, timeout=2 * PATIENCE)
     assert done.returncode == status, f"`{line}` ended with {done.returncode}: {done.stdout}"
     return done.stdout.strip()
@@ -117,7 +118,7 @@ def evacuation() -> None:
         assert job.gpu()[0] == node
         sh(f"mosctl undrain {other} && mosctl evacuate {node}", user="root")
         job.goes_on()
-    subprocess.run(["moslab", "kill", "node3"], check=True)
+    subprocess.run([MOSLAB, "kill", "node3"], check=True)
     job.finish()
 
 
@@ -136,8 +137,7 @@ def evacuation_without_a_free_gpu() -> None:
 
 def refusals() -> None:
     for job, why in ((Queued("--managed"), "managed memory"), (Queued(opts_in=False), "saving GPUs is off")):
-        sh("mosctl undrain node2", user="root")
-        job.submit("--on node2")
+        job.submit()
         entry = job.run_out_of_time()
         assert not entry["is_saved"] and why in entry["note"], entry
 
@@ -172,7 +172,7 @@ def checkpoints_and_a_crash() -> None:
         added = job.checkpoint()
         assert added < 32 << 20, f"the unchanged weights were written again: {added} bytes"
     job.goes_on()
-    subprocess.run(["moslab", "kill", "node1"], check=True)
+    subprocess.run([MOSLAB, "kill", "node1"], check=True)
     (job.folder / "stop").touch()
     sh(f"{job.enter} mosrun -R saved", node="node2")
     job.check_result()

@@ -30,6 +30,18 @@ for model in "$@"; do
   number=$((number + 1))
 done
 
+# The stand-in for CUDA opens and maps device files. The node gets a read-only copy of /dev with plain files of their names.
+mkdir "$top/dev"
+mount -t tmpfs -o mode=755 tmpfs "$top/dev"
+cp -ax /dev/. "$top/dev"
+for name in ctl -uvm $(seq 0 $((number - 1))); do
+  truncate -s 4096 "$top/dev/nvidia$name"
+done
+mount --rbind /dev/pts "$top/dev/pts"
+mount --rbind /dev/shm "$top/dev/shm"
+mount -o remount,ro "$top/dev"
+mount --move "$top/dev" /dev
+
 # With a cache of the node's own, every process finds the libraries in /srv/lib, whatever its environment is.
 unshare --mount sh -c 'mount -t tmpfs tmpfs /var/cache && /sbin/ldconfig -X -C /srv/ld.so.cache /srv/lib'
 mount --bind /srv/ld.so.cache /etc/ld.so.cache

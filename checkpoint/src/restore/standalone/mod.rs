@@ -119,6 +119,9 @@ fn rebuild_in<R: Read>(
     changes.follow_ends(images);
     linux::rlimit::raise_files();
     huge::check_room(images)?;
+    if placed.is_none() {
+        Gpus::check_host_memory(images)?;
+    }
     let objects = Objects::receive(stream)?;
     objects.check(images)?;
     // A process that loses its parent on the way becomes a child of this one, which waits for it (prctl(2)).

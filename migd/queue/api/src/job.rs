@@ -252,6 +252,13 @@ impl Share {
         self.counted.get(GPU).map_or(0, |numbers| numbers.len() as u32)
     }
 
+    /// Whether it has counted resources that a saved job could not exchange for others. Only whole GPUs that a driver names can be.
+    pub fn has_fixed_devices(&self) -> bool {
+        self.counted.keys().any(|kind| kind != GPU)
+            || self.gpus.len() != self.gpu_count() as usize
+            || self.gpus.iter().any(|gpu| gpu.uuid.is_empty() || gpu.is_instance())
+    }
+
     /// Replaces its GPUs.
     pub fn set_gpus(&mut self, gpus: Vec<GpuId>) {
         self.counted.remove(GPU);

@@ -66,6 +66,16 @@ impl RunGpus {
         self.is_confined = denied.is_ok();
     }
 
+    /// Whether the run's variables stay true if it gets other GPUs.
+    pub fn can_be_exchanged(&self) -> bool {
+        self.own.is_empty() || self.is_confined
+    }
+
+    /// All memory of its GPUs, bytes.
+    pub fn capacity(&self, node: &NodeGpus) -> u64 {
+        self.own.iter().filter_map(|id| node.find(id)?.memory).map(|memory| memory.total_bytes).sum()
+    }
+
     /// How the run's programs name its GPUs. Absent: the node has none.
     pub fn selector(&self, node: &NodeGpus) -> Option<GpuSelector> {
         let is_amd = node.all.values().next()?.class == GpuClass::Amd;

@@ -121,6 +121,7 @@ impl Launcher {
         };
         let told = link::write(&mut daemon, &run.as_ref().map(drop)).await;
         let (Ok(mut run), Ok(())) = (run, told) else { return never_ran };
+        run.allow_gpu_copy();
         let Ok((child, mut says)) = take_over(&run.place, daemon) else { return never_ran };
         run.go_on_with(child, &arrival);
         let stop = async {
@@ -129,6 +130,7 @@ impl Launcher {
         if !tokio::select! { said = says.read_u8() => said.is_ok(), () = stop => false } {
             return End { cause: Cause::Unfit, ..run.finish().await };
         }
+        run.allow_gpu_copy();
         let begun = run.begun;
         self.runs.borrow_mut().entry(part.serial).and_modify(|slot| {
             (slot.held, slot.begun) = (Held { is_moving: false, ..slot.held.clone() }, begun);
@@ -159,6 +161,8 @@ impl Run {
         let departure = async {
             let (node, serial) = home?;
             let pid = self.whole_tree()?;
+            self.check_devices()?;
+            self.allow_gpu_copy();
             if let Some(copy) = &self.copy {
                 copy.prepare_move().await;
             }

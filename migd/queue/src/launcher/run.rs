@@ -9,7 +9,7 @@ use super::spawn::{Child, ChildEnd};
 use super::{Launcher, Message, notice, program, steps, tree};
 use crate::link::{Arrival, Cause, CpuQuota, End, Part, RunOrder, RunReport, ToDaemon, Work};
 use api::quantity;
-use checkpoint::cli::handover::restorers;
+use checkpoint::cli::handover::{restorers, runs_here};
 use queue_api::{Exit, Program, Share};
 use std::collections::VecDeque;
 use std::io;
@@ -23,6 +23,8 @@ const LOOK_EVERY: Duration = Duration::from_millis(100);
 const ASTRAY_FOR: Duration = Duration::from_secs(10);
 /// How long a run stays at least. It may not have got to its program before, and a short one ends meanwhile.
 const LEAVES_AFTER: Duration = Duration::from_millis(500);
+/// How long the copy of a run's GPU memory may stay in its main memory after it has got its GPUs back.
+const GPU_COPY_STAYS: Duration = Duration::from_secs(10);
 
 pub struct Run {
     pub launcher: Rc<Launcher>,
@@ -46,6 +48,8 @@ pub struct Run {
     astray_since: Option<Instant>,
     /// See [`RunOrder::Abandon`], with the time since which no step has run.
     abandoned: Option<(Duration, Instant)>,
+    /// The bytes that it may use beyond its reservation for a copy of its GPU memory, and until when.
+    gpu_copy: Option<(u64, Instant)>,
 }
 
 impl Run {
@@ -86,6 +90,7 @@ impl Run {
             asked: None,
             astray_since: None,
             abandoned: None,
+            gpu_copy: None,
         })
     }
 
@@ -95,6 +100,9 @@ impl Run {
         let scratch = if part.resumes { launcher.images.scratch(number) } else { Ok(Scratch::new(number)) };
         let scratch = scratch.map_err(|error| io::Error::other(format!("its image is gone: {error}")))?;
         let mut run = Run::new(launcher, part, work, scratch, None)?;
+        if run.part.resumes {
+            run.allow_gpu_copy();
+        }
         let Place { work, group, scratch, .. } = &*run.place;
         run.child = match &work.launch.program {
             _ if run.part.resumes => Some(run.launcher.images.restore(number, &work.owner, group)?),
@@ -114,6 +122,36 @@ impl Run {
 
     pub fn share(&self) -> &Share {
         &self.part.placement.shares[self.part.share]
+    }
+
+    fn limit_group(&self) {
+        let more = self.gpu_copy.map_or(0, |(bytes, _)| bytes);
+        let limits = limits(&self.part, &self.launcher.node);
+        self.place.group.limit(limits.map(|(cpus, memory)| (cpus, memory.saturating_add(more))));
+    }
+
+    /// Lets the run's GPU memory pass through its main memory, for a save, a restore or a change of home that is about to begin.
+    pub fn allow_gpu_copy(&mut self) {
+        let bytes = self.place.gpus.borrow().capacity(&self.launcher.gpus());
+        self.gpu_copy = (bytes > 0).then(|| (bytes, Instant::now() + GPU_COPY_STAYS));
+        self.limit_group();
+    }
+
+    /// Withdraws that allowance when the run has been at work again for a while.
+    fn look_at_gpu_copy(&mut self) {
+        let Some((_, until)) = &mut self.gpu_copy else { return };
+        if self.child.as_ref().is_some_and(|child| !runs_here(child.pid)) {
+            *until = Instant::now() + GPU_COPY_STAYS;
+        } else if Instant::now() > *until {
+            self.gpu_copy = None;
+            self.limit_group();
+        }
+    }
+
+    /// Fails if the run could not go on with other devices than those that it has.
+    pub fn check_devices(&self) -> Result<(), String> {
+        let is_tied = self.share().has_fixed_devices() || !self.place.gpus.borrow().can_be_exchanged();
+        if is_tied { Err("it has devices".into()) } else { Ok(()) }
     }
 
     fn quota(&self) -> CpuQuota {
@@ -229,7 +267,7 @@ impl Run {
             }
             RunOrder::Memory(Some(bytes)) => {
                 (self.part.placement.shares[self.part.share].memory, self.asked) = (bytes, None);
-                self.place.group.limit(limits(&self.part, &self.launcher.node));
+                self.limit_group();
                 self.launcher.note(&self.part, false);
             }
             RunOrder::Memory(None) => {
@@ -297,7 +335,7 @@ impl Run {
         if moved.is_ok() {
             (self.part.placement.shares[0].node, self.has_moved, self.astray_since) = (node, true, None);
         }
-        self.place.group.limit(limits(&self.part, &self.launcher.node));
+        self.limit_group();
         self.launcher.note(&self.part, false);
         moved
     }
@@ -305,10 +343,9 @@ impl Run {
     /// Saves the run in an image, which ends its processes.
     async fn save(&mut self) -> Result<(), String> {
         let pid = self.whole_tree()?;
-        if !self.share().counted.is_empty() {
-            return Err("it has devices".into());
-        }
-        self.launcher.images.check_room(self.end.peak_bytes)?;
+        self.check_devices()?;
+        self.launcher.images.check_room(self.end.peak_bytes + self.place.gpus.borrow().used().peak_bytes)?;
+        self.allow_gpu_copy();
         let was_on = self.is_away().then(|| self.share().node.clone());
         if was_on.is_some() {
             self.move_to(self.launcher.node.clone()).await?;
@@ -340,6 +377,7 @@ impl Run {
             self.begun += since.elapsed();
             self.signal_all(libc::SIGCONT);
         }
+        self.look_at_gpu_copy();
         self.look_at_memory();
         self.place.new_steps().into_iter().for_each(|news| self.report(RunReport::Steps(news)));
         if let Some((grace, idle_since)) = &mut self.abandoned {
@@ -371,7 +409,7 @@ impl Run {
     }
 
     fn look_at_memory(&mut self) {
-        let mut used = self.place.group.memory();
+        let mut used = self.place.group.memory().saturating_sub(self.gpu_copy.map_or(0, |(bytes, _)| bytes));
         if self.has_moved {
             let followed = self.launcher.followed(&self.place.group.members());
             let away = followed.iter().filter(|process| process.node != self.launcher.node);
@@ -402,7 +440,7 @@ impl Run {
         };
         if self.astray_since.get_or_insert_with(Instant::now).elapsed() > ASTRAY_FOR {
             self.part.placement.shares[0].node.clone_from(node);
-            self.place.group.limit(limits(&self.part, &self.launcher.node));
+            self.limit_group();
             self.launcher.note(&self.part, false);
             self.report(RunReport::Moved(node.clone(), None));
         }

@@ -57,17 +57,26 @@ fn choose(mut free: Vec<GpuId>, count: usize, awaited: &[&str]) -> Option<Vec<Gp
     Some(chosen)
 }
 
+/// Chooses a free GPU of the same model for each one that a saved task has had: the very same one, if that is free.
+fn choose_alike(mut free: Vec<GpuId>, had: &[GpuId]) -> Option<Vec<GpuId>> {
+    free.sort_by_key(|gpu| had.iter().all(|old| old.uuid != gpu.uuid));
+    let take = |old: &GpuId| Some(free.remove(free.iter().position(|gpu| gpu.model == old.model)?));
+    let mut chosen: Vec<GpuId> = had.iter().map(take).collect::<Option<_>>()?;
+    chosen.sort_by_key(|gpu| gpu.number);
+    Some(chosen)
+}
+
 impl Server {
-    /// The GPUs of a node that tasks hold.
+    /// The GPUs of a node that tasks hold, or are about to get.
     fn held_gpus(&self, node: usize) -> Vec<(&GpuId, TaskId)> {
         let here = self.runs.values().filter(|run| run.shares.iter().any(|share| share.node == node));
         let mut held = Vec::new();
         for run in here {
             let Some(job) = self.jobs.get(run.job) else { continue };
-            let shares = job.live.get(&run.index).into_iter().flat_map(|task| &task.shares);
-            let gpus =
-                shares.filter(|share| share.node == self.nodes[node].name).flat_map(|share| &share.gpus);
-            held.extend(gpus.map(|gpu| (gpu, job.record.task_id(run.index))));
+            let (Some(task), name) = (job.live.get(&run.index), &self.nodes[node].name) else { continue };
+            let gpus = task.shares.iter().filter(|share| share.node == *name).flat_map(|share| &share.gpus);
+            let next = task.next_gpus.iter().filter(|_| task.next_home.as_ref() == Some(name));
+            held.extend(gpus.chain(next).map(|gpu| (gpu, job.record.task_id(run.index))));
         }
         held
     }
@@ -80,6 +89,18 @@ impl Server {
         gpus.iter().map(|gpu| GpuEntry { task: holder(gpu), ..gpu.clone() }).collect()
     }
 
+    fn free_gpus(&self, node: usize) -> impl Iterator<Item = GpuId> {
+        self.gpu_entries(node)
+            .into_iter()
+            .filter(|gpu| gpu.fault.is_none() && gpu.task.is_none())
+            .map(|gpu| gpu.id)
+    }
+
+    /// The GPUs of a node on which a task can go on that has had these. `None`: too few of their models are free.
+    pub(super) fn gpus_like(&self, had: &[GpuId], node: usize) -> Option<Vec<GpuId>> {
+        if had.is_empty() { Some(Vec::new()) } else { choose_alike(self.free_gpus(node).collect(), had) }
+    }
+
     /// The GPUs that a job gets on a node, where it asks for `count`. `None`: too few of its type are free.
     pub(super) fn choose_gpus(&self, job: &JobRecord, node: usize, count: u32) -> Option<Vec<GpuId>> {
         let (resources, here) = (&job.spec.resources, &self.nodes[node]);
@@ -88,9 +109,8 @@ impl Server {
         if count == 0 && !takes_all {
             return Some(Vec::new());
         }
-        let free = self.gpu_entries(node).into_iter().filter(|gpu| gpu.fault.is_none() && gpu.task.is_none());
         let suits = |gpu: &GpuId| resources.gpus.kind.as_ref().is_none_or(|kind| here.serves(gpu, kind));
-        let free = Vec::from_iter(free.map(|gpu| gpu.id).filter(suits));
+        let free = Vec::from_iter(self.free_gpus(node).filter(suits));
         if takes_all {
             return (free.len() >= count as usize).then_some(free);
         }
@@ -155,6 +175,18 @@ mod tests {
         assert_eq!(numbers(1, &["A100"]), Some(vec![2]));
         assert_eq!(numbers(2, &[]), Some(vec![2, 3]));
         assert_eq!(numbers(5, &[]), None);
+    }
+
+    #[test]
+    fn a_saved_task_gets_its_own_gpus_or_others_of_their_models() {
+        let mut all = gpus(&["h200", "t4", "h200", "h200"]);
+        all.iter_mut().for_each(|gpu| gpu.model = gpu.kind.to_uppercase());
+        let numbers = |free: &[GpuId], had: &[GpuId]| {
+            Some(Vec::from_iter(choose_alike(free.into(), had)?.iter().map(|gpu| gpu.number)))
+        };
+        assert_eq!(numbers(&all, &all[2..3]), Some(vec![2]));
+        assert_eq!(numbers(&all[1..], &all[..2]), Some(vec![1, 2]));
+        assert_eq!(numbers(&all[1..3], &all[2..]), None);
     }
 
     proptest! {

@@ -8,6 +8,7 @@ use super::disk::Then;
 use super::runs::Run;
 use crate::link::{Cause, End, Held, NO_OTHER_NODE, Order, Part, RunOrder, Serial};
 use loadsched::queue::{Amount, Share};
+use queue_api::gpus::GpuId;
 use queue_api::{Exit, Sum};
 
 /// The home that a run is about to get.
@@ -41,12 +42,23 @@ impl Server {
             Ok(node) => {
                 self.next_serial += 1;
                 let (next, name) = (self.next_serial, self.nodes[node].name.clone());
+                let gpus = self.gpus_like(self.gpus_of(&self.runs[&serial]), node).unwrap_or_default();
                 self.runs.entry(serial).and_modify(|run| run.head_for(next, node));
-                self.change_task(serial, |task| (task.next_home, task.offered) = (Some(name), next));
+                self.change_task(serial, |task| {
+                    task.next_home = Some(name);
+                    task.next_gpus = gpus;
+                    task.offered = next;
+                });
                 self.disk.then(Then::Expect(serial, next));
                 self.disk.hurry();
             }
         }
+    }
+
+    /// The GPUs of a run of one node.
+    fn gpus_of(&self, run: &Run) -> &[GpuId] {
+        let task = self.jobs.get(run.job).and_then(|job| job.live.get(&run.index));
+        task.and_then(|task| task.shares.first()).map_or(&[], |share| &share.gpus)
     }
 
     /// The node whose CPUs would be least reserved with the run. They may all be reserved already: a slow job is better than none.
@@ -56,7 +68,7 @@ impl Server {
             return Err("it runs on several nodes".into());
         };
         let task = job.live.get(&run.index).ok_or("it has ended")?;
-        let has_devices = task.shares.iter().any(|share| !share.counted.is_empty());
+        let has_devices = task.shares.iter().any(queue_api::Share::has_fixed_devices);
         let ties = [
             (job.record.is_allocation, "it runs in the foreground"),
             (!job.record.is_shared, "its folder or its output is in no shared folder"),
@@ -82,12 +94,18 @@ impl Server {
                 && !closed.contains(at)
                 && !refusers.contains(&self.nodes[*at].name)
                 && share.amount.fits(&room)
+                && self.gpus_like(self.gpus_of(run), *at).is_some()
                 && !(resources.exclusive && held.cpus > 0)
         };
         let load =
             |at: &usize| f64::from(held[*at].cpus + share.amount.cpus) / f64::from(nodes[*at].total.cpus);
         let best = (0..nodes.len()).filter(takes_it).min_by(|one, other| load(one).total_cmp(&load(other)));
-        best.ok_or_else(|| format!("{NO_OTHER_NODE} is open and has the memory for it"))
+        let needs = if self.gpus_of(run).is_empty() {
+            "the memory"
+        } else {
+            "the memory and free GPUs of the same model"
+        };
+        best.ok_or_else(|| format!("{NO_OTHER_NODE} is open and has {needs} for it"))
     }
 
     /// Tells both launchers of the next home, which is on disk now.
@@ -99,7 +117,8 @@ impl Server {
         }
         let task = self.jobs.get(run.job)?.live.get(&run.index)?;
         let name = self.nodes[node].name.clone();
-        let shares = vec![queue_api::Share { node: name.clone(), ..task.shares.first()?.clone() }];
+        let mut shares = vec![queue_api::Share { node: name.clone(), ..task.shares.first()?.clone() }];
+        shares[0].set_gpus(task.next_gpus.clone());
         let placement = self.placement(&self.jobs.get(run.job)?.record, run.index, task, shares, &name);
         let part = Part { serial: next, placement, share: 0, limit_ms: run.limit_ms, resumes: false };
         let (id, home) = (run.job, run.parts[0].0);
@@ -181,7 +200,10 @@ impl Server {
         let (home, end) = (run.parts[0].0, run.parts[0].1.take());
         self.nodes[next.node].send(Order::Run(next.serial, RunOrder::Stop { at_once: true }));
         self.disk.then(Then::Forget(next.node, next.serial));
-        self.change_task(serial, |task| task.next_home = None);
+        self.change_task(serial, |task| {
+            task.next_home = None;
+            task.next_gpus.clear();
+        });
         self.keep_at(serial, home, next.deferred, end)
     }
 
@@ -195,6 +217,7 @@ impl Server {
         self.change_task(next.serial, |task| {
             (task.serial, task.next_home, task.shares[0].node) = (next.serial, None, name.clone());
             (task.home, task.lost_home, task.cpu_ms) = (name, None, task.cpu_ms + left.cpu_ms);
+            task.shares[0].set_gpus(std::mem::take(&mut task.next_gpus));
             task.peak_bytes = task.peak_bytes.max(left.peak_bytes);
             task.gpu_use = task.gpu_use.then(left.gpu_use);
         });

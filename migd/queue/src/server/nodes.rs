@@ -176,6 +176,11 @@ impl Nodes {
         self.count(node, gpus, |name| Some(share.counted.get(name)?.len() as u32))
     }
 
+    /// The counted resources that a saved task needs to go on with this share on its node.
+    pub fn needed(&self, node: usize, share: &Share) -> [u32; KINDS] {
+        self.count(&self.all[node], share.gpus.iter(), |_| None)
+    }
+
     /// So many GPUs of a type as counted resources. `None`: they cannot be counted, as there are too many kinds or no GPUs.
     fn counted_gpus(&self, kind: Option<&str>, count: u32) -> Option<[u32; KINDS]> {
         let mut counted = [0; KINDS];

@@ -54,8 +54,10 @@ impl Run {
         let others = shares.iter().skip(1).filter(|_| job.is_shared).map(|share| share.node);
         let parts =
             [nodes.place(&task.home, now_ms)].into_iter().chain(others).map(|node| (node, None)).collect();
-        let has_devices = task.shares.iter().any(|share| !share.counted.is_empty());
-        let is_plain = shares.len() == 1 && !job.is_allocation && !has_devices;
+        let is_plain =
+            shares.len() == 1 && !job.is_allocation && !task.shares.iter().any(Share::has_fixed_devices);
+        // A guest cannot use the devices of its host.
+        let can_be_guest = is_plain && task.shares.iter().all(|share| share.counted.is_empty());
         let mut run = Run {
             job: job.id,
             index,
@@ -67,7 +69,10 @@ impl Run {
             is_moving: false,
             is_ending: task.cancelled_by.is_some() || task.is_requeued,
             // A process that was restored has namespaces of its own.
-            can_move: is_plain && job.copy.is_none() && !job.spec.resources.exclusive && task.elapsed_ms == 0,
+            can_move: can_be_guest
+                && job.copy.is_none()
+                && !job.spec.resources.exclusive
+                && task.elapsed_ms == 0,
             can_park: is_plain,
             used_bytes: 0,
             parked_for: None,
@@ -153,10 +158,17 @@ impl Server {
 
     /// Starts a task: the one of this index, which has a record, or else the first that waits.
     pub(super) fn start(&mut self, id: u64, index: Option<u32>, shares: &[order::Share]) -> Option<()> {
-        let record = &self.jobs.get(id)?.record;
-        let shares: Option<Vec<Share>> =
-            shares.iter().map(|share| self.share_with_gpus(record, share)).collect();
-        let mut shares = shares?;
+        let job = self.jobs.get(id)?;
+        let saved = index.and_then(|index| job.live.get(&index)).filter(|task| task.is_saved);
+        let name = |share: &order::Share| match saved.and_then(|task| task.shares.first()) {
+            Some(had) => {
+                let mut named = self.named_share(&job.record, share);
+                named.set_gpus(self.gpus_like(&had.gpus, share.node)?);
+                Some(named)
+            }
+            None => self.share_with_gpus(&job.record, share),
+        };
+        let mut shares: Vec<Share> = shares.iter().map(name).collect::<Option<_>>()?;
         // Scripts take the first node of any list for that of the script and of rank 0.
         shares.sort_by(|one, other| node_order(&one.node).cmp(&node_order(&other.node)));
         let job = self.jobs.get_mut(id)?;
@@ -252,6 +264,7 @@ impl Server {
             running_since_ms: since_ms,
             is_saved: false,
             next_home: None,
+            next_gpus: Vec::new(),
             lost_home: None,
             ..earlier
         };

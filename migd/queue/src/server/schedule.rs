@@ -107,6 +107,10 @@ impl Server {
                     one.allowed = self.nodes.iter().map(|node| node.name == task.home).collect();
                     one.shape =
                         Shape { memory_per_node: had.memory, memory_per_cpu: 0, memory_per_rank: 0, ..shape };
+                    if let Some(home) = self.nodes.find(&task.home) {
+                        one.shape.counted = self.nodes.needed(home, had);
+                        one.shape.counted_per_rank = Default::default();
+                    }
                 }
                 all.push(one);
                 places -= 1;

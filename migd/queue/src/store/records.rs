@@ -1,7 +1,7 @@
 //! The records of the database. They are stored as JSON, so their fields keep their names.
 
 use crate::link::{Owner, Serial};
-use queue_api::gpus::GpuUse;
+use queue_api::gpus::{GpuId, GpuUse};
 use queue_api::services::{Route, ServiceSpec};
 use queue_api::{Array, Entry, Exit, Indices, Launch, Share, Spec, State, StepEntry, TaskId, Tasks, Text};
 use serde::{Deserialize, Serialize};
@@ -127,6 +127,9 @@ pub struct TaskRecord {
     /// The node whose launcher expects it, and may have it already.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub next_home: Option<String>,
+    /// The GPUs that are reserved for it there.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub next_gpus: Vec<GpuId>,
     /// A next home that was lost when it may have had the run, until the run's launcher has said that it has stayed.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub lost_home: Option<String>,

@@ -1,5 +1,6 @@
 //! Jobs with GPUs, in labs whose nodes have stand-ins for NVIDIA's libraries (`programs/gpus`).
 
+mod saving;
 mod scheduling;
 
 use std::fs;
@@ -9,7 +10,10 @@ use systest::lab::{Lab, Ran};
 const H200: &str = "NVIDIA H200";
 
 /// The stand-ins: the name of each library, and its source.
-const LIBRARIES: &[(&str, &str)] = &[("libnvidia-ml.so.1", include_str!("../../../programs/gpus/nvml.c"))];
+const LIBRARIES: &[(&str, &str)] = &[
+    ("libnvidia-ml.so.1", include_str!("../../../programs/gpus/nvml.c")),
+    ("libcuda.so.1", include_str!("../../../programs/gpus/cuda.c")),
+];
 
 /// A lab with a node for each list of GPU models (see `install.sh`), and these further settings. Each node has four CPUs, its GPUs in
 /// `/run/stand-in-gpus`, and the [`LIBRARIES`] in `/srv/lib`, where all of its processes find them. They share `/data`.
