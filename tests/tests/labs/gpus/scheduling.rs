@@ -17,6 +17,19 @@ fn a_job_can_open_only_its_own_gpus() {
 }
 
 #[test]
+fn jobs_are_confined_by_control_groups_of_version_2_too() {
+    require_labs!();
+    let lab = cluster(&[&[H200; 3]], &[]);
+    if lab.sh("node1", "findmnt -t cgroup && findmnt -t cgroup2").status != 0 {
+        return skips::skip_this("needs control groups of both versions");
+    }
+    // The daemon looks for the hierarchies when it starts its launcher.
+    lab.sh("node1", "findmnt -n -l -o TARGET -t cgroup | xargs umount --lazy").ok();
+    play(&lab, &lab.user(), "a_job_can_open_only_its_own_gpus");
+    play(&lab, &lab.user(), "a_job_without_gpus_stays_confined_when_it_is_resumed");
+}
+
+#[test]
 fn a_job_without_gpus_stays_confined_when_it_is_resumed() {
     require_labs!();
     let lab = cluster(&[&[H200]], &[]);
