@@ -19,7 +19,8 @@ const FOLLOW_EVERY: Duration = Duration::from_secs(10);
 
 pub struct LauncherLink {
     cluster: Arc<dyn Cluster>,
-    /// A launcher outlives an upgrade while it has runs. So a change of its messages, but for new kinds, needs another name here.
+    /// A launcher outlives an upgrade while it has runs. So a change of its messages, but for new kinds, needs another name here,
+    /// and in `tools/debian/preinst`.
     socket: PathBuf,
     arguments: Vec<String>,
     /// The task that serves the launcher.

@@ -8,6 +8,7 @@ import shlex
 import shutil
 import subprocess
 import sys
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
@@ -39,8 +40,8 @@ class ClusterJob(Folder):
 
 
 class Queued(ClusterJob):
-    def submit(self, options: str = "") -> "Queued":
-        self.number = sh(f"{self.enter} mosq submit --gres gpu:1 -o out {options} {self.command}").split()[-1]
+    def submit(self, options: str = "", gpus: str = "gpu:1") -> "Queued":
+        self.number = sh(f"{self.enter} mosq submit --gres {gpus} -o out {options} {self.command}").split()[-1]
         self.goes_on()
         return self
 
@@ -81,7 +82,7 @@ def resumed_on_another_gpu_of_its_type() -> None:
     job = Queued().submit()
     assert job.gpu() == ("node1", 0)
     job.run_out_of_time()
-    others = [Queued().submit("--gres gpu:h200:1") for _ in range(2)]
+    others = [Queued().submit(gpus="gpu:h200:1") for _ in range(2)]
     sh(f"mosq resume {job.number} -t 1h")
     assert "resources" in sh(f"mosq why {job.number}")
     others[1].finish()
@@ -173,8 +174,11 @@ def checkpoints_and_a_crash() -> None:
         assert added < 32 << 20, f"the unchanged weights were written again: {added} bytes"
     job.goes_on()
     subprocess.run([MOSLAB, "kill", "node1"], check=True)
-    (job.folder / "stop").touch()
-    sh(f"{job.enter} mosrun -R saved", node="node2")
+    with ThreadPoolExecutor() as pool:
+        restored, last = pool.submit(sh, f"{job.enter} mosrun -R saved", "node2"), job.lines("ticks")[-1]
+        until("it has resumed", lambda: restored.done() or job.lines("ticks")[-1] != last)
+        (job.folder / "stop").touch()
+        restored.result()
     job.check_result()
 
 

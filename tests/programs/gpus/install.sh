@@ -7,8 +7,10 @@ top=/run/stand-in-gpus
 
 # describe FOLDER UUID NAME
 describe() {
-  mkdir -p "$1/processes"
-  chmod 777 "$1/processes"
+  mkdir -p "$1"
+  # A real driver needs no files. Those in the daemon's folder do not tie a job to its node.
+  mkdir -m 777 "/run/migd/$2"
+  ln -s "/run/migd/$2" "$1/processes"
   echo "$2" >"$1/uuid"
   echo "$3" >"$1/name"
   echo $((80 << 30)) >"$1/memory"
@@ -42,6 +44,7 @@ mount --rbind /dev/shm "$top/dev/shm"
 mount -o remount,ro "$top/dev"
 mount --move "$top/dev" /dev
 
-# With a cache of the node's own, every process finds the libraries in /srv/lib, whatever its environment is.
-unshare --mount sh -c 'mount -t tmpfs tmpfs /var/cache && /sbin/ldconfig -X -C /srv/ld.so.cache /srv/lib'
+# The libraries in /srv/lib become installed software. With a cache of the node's own, every process finds them, whatever its environment is.
+mount --bind /srv/lib /usr/local/games
+unshare --mount sh -c 'mount -t tmpfs tmpfs /var/cache && /sbin/ldconfig -X -C /srv/ld.so.cache /usr/local/games'
 mount --bind /srv/ld.so.cache /etc/ld.so.cache

@@ -4,17 +4,15 @@
 use super::events::Batch;
 use super::following::{Folders, Processes, Thread};
 use super::mounts::Mounts;
+use super::unwatched;
 use crate::preflight::is_restorer;
 use crate::resources::checkpoints::subject::Subject;
 use checkpoint::deputy::WITNESS_NAME;
 use checkpoint::inspect::tree;
 use linux::rights::with_capabilities;
 use machine::process;
-use nix::fcntl::{AT_FDCWD, AtFlags};
-use nix::unistd::{AccessFlags, faccessat};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeSet, HashMap, HashSet};
-use std::ffi::OsString;
 use std::io;
 use std::os::unix::fs::FileTypeExt;
 use std::os::unix::net::UnixStream;
@@ -87,17 +85,6 @@ impl Traces {
             .chain(self.has_missed_some.then(|| "not all of its changes of files were seen".into()))
             .collect()
     }
-}
-
-/// The ties to those of these mount points, whose file systems make no events, that this thread may enter.
-pub fn unwatched(points: &[OsString]) -> Vec<String> {
-    let may_enter = |point: &&OsString| {
-        faccessat(AT_FDCWD, point.as_os_str(), AccessFlags::X_OK, AtFlags::AT_EACCESS).is_ok()
-    };
-    let tie = |point: &OsString| {
-        format!("{} is not shared, and its file system does not tell who writes there", point.display())
-    };
-    points.iter().filter(may_enter).take(MOST_NAMED).map(tie).collect()
 }
 
 /// The tie of a process among `all` of a job that does not descend from its `first` one.
@@ -183,7 +170,7 @@ impl Footprint {
     fn ties(&mut self) -> Vec<String> {
         let (mut ties, mut points) = (self.traces.ties(), self.mounts.unwatched());
         points.retain(|point| self.counts(point.as_ref()));
-        ties.extend(unwatched(&points));
+        ties.extend(unwatched::ties(&points));
         ties.extend(
             self.has_checkpoint.then(|| "it has a checkpoint, whose journal only this home keeps".into()),
         );

@@ -3,8 +3,9 @@
 
 use super::events::Batch;
 use super::following::{Folders, Thread};
-use super::footprint::{Traces, stray, unwatched};
+use super::footprint::{Traces, stray};
 use super::mounts::Mounts;
+use super::unwatched;
 use checkpoint::inspect::tree;
 use linux::next_pid::is_in_use;
 use std::collections::{HashMap, HashSet};
@@ -137,7 +138,7 @@ impl Launched {
         let points =
             Vec::from_iter(self.mounts.unwatched().into_iter().filter(|point| self.counts(point.as_ref())));
         if !points.is_empty() {
-            ties.extend(owner.act(|| unwatched(&points)).ok()?);
+            ties.extend(owner.act(|| unwatched::ties(&points)).ok()?);
         }
         ties.extend(stray(first, self.firsts.iter().filter(|(_, own)| **own == first).map(|(pid, _)| *pid)));
         Some(ties)

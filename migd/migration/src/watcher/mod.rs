@@ -27,6 +27,7 @@ mod launched;
 mod mounts;
 mod names;
 mod saved;
+mod unwatched;
 
 pub use footprint::Scope;
 

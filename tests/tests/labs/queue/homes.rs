@@ -38,6 +38,26 @@ fn shut_down(lab: &Lab, node: &str) {
 }
 
 #[test]
+fn a_file_system_without_events_ties_only_jobs_that_can_have_files_there() {
+    let Some(lab) = lab(&[]) else { return };
+    // Systemd mounts the first on every machine.
+    let mounts =
+        "mkdir /srv/huge /srv/ram && mount -t hugetlbfs none /srv/huge && mount -t ramfs none /srv/ram";
+    lab.sh("node2", &format!("{mounts} && mkdir -m 777 /srv/ram/open && echo 1 >/srv/ram/of-root")).ok();
+    let job = "touch /srv/ram/open/own begun; exec sleep 600";
+    lab.sh("node1", "mosctl drain node1 && mosctl drain node3").ok();
+    let id = as_user(&lab, "node2", &format!("mosq submit -o /dev/null sh -c '{job}'"));
+    lab.until("node2", "ls /data/begun");
+    lab.sh("node1", "mosctl undrain node1").ok();
+    let refused = lab.sh("node1", "mosctl evacuate node2");
+    let said = refused.stdout + &refused.stderr;
+    assert!(said.contains("/srv/ram is not shared") && !said.contains("/srv/huge"), "{said}");
+    lab.sh("node2", "rm /srv/ram/open/own && mosctl evacuate node2").ok();
+    assert_eq!(field(&lab, &id, "state"), "running");
+    lab.until("node2", "! pgrep -x sleep");
+}
+
+#[test]
 fn thirty_jobs_outlive_a_reboot_of_each_node() {
     let Some(lab) = lab(&["cpus=8"]) else { return };
     let id = as_user(&lab, "node2", "mosq submit -a 1-30 -m 50M -o out-%a homes.sh");
