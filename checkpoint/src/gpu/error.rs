@@ -12,6 +12,8 @@ pub enum Unsupported {
     NotEnabled,
     #[error("uses managed memory (cudaMallocManaged, __managed__), which NVIDIA's driver cannot save")]
     ManagedMemory,
+    #[error("shares GPU memory with another process (CUDA IPC, NCCL), which NVIDIA's driver cannot save")]
+    SharedMemory,
     #[error("has a GPU open without using CUDA, and NVIDIA's driver can save only CUDA")]
     NotCuda,
     #[error("uses a MIG instance, or a GPU that NVIDIA's management library does not list")]
@@ -57,6 +59,7 @@ impl GpuError {
             GpuError::Unsupported(_, Unsupported::ManagedMemory) => {
                 "allocate GPU memory with cudaMalloc, or let the program save its own state"
             }
+            GpuError::Unsupported(_, Unsupported::SharedMemory) => "let the program save its own state",
             GpuError::Unsupported(_, Unsupported::Stopped) => "continue it with kill -CONT, then try again",
             GpuError::Unsupported(_, Unsupported::Locked) => "resume it with that program, then try again",
             GpuError::Unsupported(_, Unsupported::Broken) | GpuError::Lost(..) => {

@@ -12,6 +12,9 @@ const UNIFIED_MEMORY: &[u8] = b"/dev/nvidia-uvm";
 /// The driver keeps its own mappings of that device at these addresses. Any other one is managed memory of the program.
 const DRIVER_ADDRESSES: Range<u64> = 0x2_0000_0000..0x20_0000_0000;
 
+/// The beginnings of the names of files that CUDA's calls for IPC, and NCCL, map in a process that shares GPU memory.
+const SHARING: [&[u8]; 2] = [b"/dev/shm/cuda.shm.", b"/dev/shm/nccl-"];
+
 /// What one process has of the device files.
 #[derive(Debug, Default)]
 pub struct Handles {
@@ -19,6 +22,8 @@ pub struct Handles {
     /// Descriptors, with the paths of their files.
     fds: Vec<(i32, Vec<u8>)>,
     mappings: Vec<Vma>,
+    /// It shows signs of sharing GPU memory with another process.
+    pub shares_memory: bool,
 }
 
 fn path_of(vma: &Vma) -> &[u8] {
@@ -39,7 +44,13 @@ impl Handles {
         let links = proc::fds(pid)
             .into_iter()
             .filter_map(|fd| Some((fd, proc::link(pid, &format!("fd/{fd}")).ok()?)));
-        Some(Handles { pid, fds: links.filter(|(_, path)| is_gpu_file(path)).collect(), mappings })
+        let shares_memory = SHARING.iter().any(|name| memchr::memmem::find(&text, name).is_some());
+        Some(Handles {
+            pid,
+            fds: links.filter(|(_, path)| is_gpu_file(path)).collect(),
+            mappings,
+            shares_memory,
+        })
     }
 
     pub fn is_empty(&self) -> bool {

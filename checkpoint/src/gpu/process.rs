@@ -115,6 +115,9 @@ impl CudaProcess {
         if handles.has_managed_memory() {
             return Err(GpuError::Unsupported(self.pid, Unsupported::ManagedMemory));
         }
+        if handles.shares_memory {
+            return Err(GpuError::Unsupported(self.pid, Unsupported::SharedMemory));
+        }
         // From inside a PID namespace, the driver may list the process under its outer number. It is then one of those that are listed.
         let is_listed = uses.iter().any(|used| used.pid == self.pid);
         let may_be_own =

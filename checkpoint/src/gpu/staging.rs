@@ -100,11 +100,11 @@ impl Staging {
         self.taken
     }
 
-    /// Makes the body like a new mapping whose pages are all present. The driver must not use it.
+    /// Makes the body like a new mapping whose pages are all present, behind what the driver still uses.
     pub fn clear(&mut self) -> Result<(), TraceeError> {
-        self.taken = 0;
+        self.taken = self.in_use.iter().last().map_or(0, |(_, end)| (end - BODY).next_multiple_of(HUGE_PAGE));
         let zeros = vec![0; HUGE_PAGE as usize];
-        let pages = Vec::from_iter((BODY..BODY + self.bytes).step_by(zeros.len()));
+        let pages = Vec::from_iter((BODY + self.taken..BODY + self.bytes).step_by(zeros.len()));
         parallel::over(&pages, |page| self.write(page, &zeros)).into_iter().collect()
     }
 

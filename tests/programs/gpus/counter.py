@@ -52,6 +52,7 @@ def start_worker() -> None:
 parser = argparse.ArgumentParser(description=__doc__)
 parser.add_argument("--mib", type=int, default=32, help="the size of its weights, which do not change")
 parser.add_argument("--managed", action="store_true", help="also allocate a page of managed memory")
+parser.add_argument("--exports", action="store_true", help="offer its weights to other processes")
 parser.add_argument("--workers", type=int, default=0)
 parser.add_argument("--use-heap", action="store_true", help="hold a lock that the stand-in's restore thread needs")
 asked = parser.parse_args()
@@ -69,6 +70,8 @@ for number in range(asked.mib):
 store(count, bytes(8))
 if asked.managed:
     call("cuMemAllocManaged", ctypes.byref(ctypes.c_uint64()), ctypes.c_size_t(4096), 1)
+if asked.exports:
+    call("cuIpcGetMemHandle", ctypes.create_string_buffer(64), ctypes.c_uint64(model))
 for _ in range(asked.workers):
     start_worker()
 if asked.use_heap:

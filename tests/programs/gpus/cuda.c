@@ -5,7 +5,7 @@
  * /proc, copies the GPU's memory into one anonymous mapping, and leaves the addresses of that memory unmapped until the restore.
  *
  * It acts out these failures of the driver:
- *   - A checkpoint of a process with managed memory breaks the process.
+ *   - A checkpoint of a process with managed or exported memory breaks the process.
  *   - A restore without room on the GPU fails, and so does each later one.
  *   - A restore fails if a GPU is missing, is of another model, or is left out of the pairs.
  *   - The file `fault` beside `driver` names further ones: "busy" (the lock times out), "refuses" (the checkpoint fails and changes
@@ -82,7 +82,7 @@ static pid_t owner;
 static struct block blocks[MOST_BLOCKS];
 static int block_count;
 static char *staged;
-static bool has_managed_memory, has_failed_restore;
+static bool is_unsupported, has_failed_restore;
 static enum state state;
 /* The calls of the program hold `api`, and wait for `unlocked` unless the state is RUNNING. */
 static pthread_mutex_t api = PTHREAD_MUTEX_INITIALIZER;
@@ -202,7 +202,7 @@ static char *map_device_memory(char *start, size_t bytes) {
 static enum result checkpoint(void) {
     if (has_fault("refuses"))
         return NOT_SUPPORTED;
-    if (has_managed_memory) {
+    if (is_unsupported) {
         state = FAILED;
         return NOT_SUPPORTED;
     }
@@ -372,8 +372,18 @@ enum result cuMemAllocManaged(char **start, size_t bytes, unsigned flags) {
     if (enter())
         return NOT_INITIALIZED;
     *start = mmap(NULL, bytes, PROT_READ, MAP_SHARED, uvm_fd, 0);
-    has_managed_memory = true;
+    is_unsupported = true;
     return leave(flags ? SUCCESS : INVALID_VALUE);
+}
+
+enum result cuIpcGetMemHandle(char handle[64], char *start) {
+    if (enter())
+        return NOT_INITIALIZED;
+    snprintf(handle, 64, "/dev/shm/cuda.shm.%x.%x.1", getuid(), getpid());
+    int fd = open(handle, O_CREAT | O_RDWR | O_CLOEXEC, 0600);
+    mmap(NULL, PAGE, PROT_READ, MAP_SHARED, fd, 0);
+    is_unsupported = true;
+    return leave(start ? SUCCESS : INVALID_VALUE);
 }
 
 enum result cuMemcpyHtoD_v2(void *to, const void *from, size_t bytes) {

@@ -65,7 +65,7 @@ class Job(Folder):
 
     started: list[subprocess.Popen[bytes]] = []
 
-    def __init__(self, *options: str, program: str = "counter.py", user: int | None = None) -> None:
+    def __init__(self, options: list[str], program: str = "counter.py", user: int | None = None) -> None:
         super().__init__(Path.cwd())
         self.user = user
         (self.folder / "said").touch()
@@ -91,7 +91,7 @@ class Job(Folder):
         done = subprocess.run(["migckpt", *words], cwd=self.folder, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE,
                               stderr=subprocess.STDOUT, text=True, timeout=PATIENCE, **self.rights())
         assert done.returncode == status, f"migckpt {' '.join(words)} ended with {done.returncode}: {done.stdout}"
-        return done.stdout
+        return str(done.stdout)
 
     def dump_words(self, *options: str) -> list[str]:
         return ["dump", str(self.process.pid), "--tree", "--replace", "--to", "image", *options]

@@ -3,7 +3,6 @@
 `pauses` prints its figures, in seconds. It runs beside a lab, as the situations of cluster.py do.
 """
 import ctypes
-import os
 import socket
 import subprocess
 import sys
@@ -19,14 +18,14 @@ LINK_BYTES_A_SECOND = 10e9 / 8
 
 
 def training() -> None:
-    job = Job(program="training.py")
+    job = Job([], program="training.py")
     job.goes_on()
     for _ in range(10):
         job.save()
         job.restore()
     (job.folder / "stop").touch()
     assert job.process.wait() == 0, job.lines("said")
-    undisturbed = Job(str(len(job.lines("ticks"))), program="training.py")
+    undisturbed = Job([str(len(job.lines("ticks")))], program="training.py")
     assert undisturbed.process.wait() == 0, undisturbed.lines("said")
     job.check_result((undisturbed.folder / "result").read_text())
 
@@ -38,7 +37,7 @@ def server() -> None:
     def answers() -> list[bytes]:
         opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
         return [opener.open(f"http://127.0.0.1:{port}/{number}").read() for number in range(3)]
-    job = Job("1", str(port), program="model.py")
+    job = Job(["1", str(port)], program="model.py")
     job.goes_on()
     wanted = answers()
     for _ in range(10):
@@ -75,8 +74,10 @@ def plain_move(job: Job) -> None:
     with subprocess.Popen(["migckpt", "dump", str(job.process.pid), "--to", "-"], stdout=subprocess.PIPE, pipesize=1 << 20) as dump:
         restore = subprocess.Popen(["migckpt", "restore", "--own-pids", "-"], stdin=subprocess.PIPE, pipesize=1 << 20)
         assert dump.stdout and restore.stdin
+        splice = ctypes.CDLL(None).splice
         begun, sent = time.time(), 0
-        while moved := os.splice(dump.stdout.fileno(), restore.stdin.fileno(), 1 << 20):
+        while moved := splice(dump.stdout.fileno(), None, restore.stdin.fileno(), None, 1 << 20, 0):
+            assert moved > 0
             sent += moved
             time.sleep(max(0, begun + sent / LINK_BYTES_A_SECOND - time.time()))
         restore.stdin.close()
@@ -108,7 +109,7 @@ def tell(what: str, pauses: list[float], beside: list[float] | None = None) -> N
 
 def pauses(gib: str) -> None:
     tell(f"{gib} GiB: pinned copy, both ways", [pinned_copy(int(gib))])
-    job = Job(gib, program="model.py")
+    job = Job([gib], program="model.py")
     job.goes_on()
     tell("the driver's calls alone", stands(job, lambda: driver(job.process.pid, "Lock", "Checkpoint", "Restore", "Unlock")))
     tell("plain checkpoint", checkpoint := stands(job, lambda: plain_checkpoint(job)))

@@ -16,17 +16,17 @@ LOCK, CHECKPOINT, RESTORE, UNLOCK = 1, 2, 3, 4
 
 
 def running(*options: str, user: int | None = None) -> Job:
-    job = Job(*options, user=user)
+    job = Job(list(options), user=user)
     job.goes_on()
     return job
 
 
 def again_and_again() -> None:
     job = running("--workers", "2")
-    for options in ([], ["--own-pids"], []):
+    for options in ("", "--own-pids", ""):
         assert job.save()["gpu_bytes"] >= 32 << 20
         job.migckpt("verify", "image")
-        job.restore(*options)
+        job.restore(*options.split())
     job.finish()
 
 
@@ -59,6 +59,12 @@ def managed_memory() -> None:
     job = running("--managed")
     job.is_refused("managed memory")
     assert "managed memory" in job.migckpt("inspect", "--pid", str(job.process.pid))
+    job.finish()
+
+
+def exported_memory() -> None:
+    job = running("--exports")
+    job.is_refused("shares GPU memory")
     job.finish()
 
 

@@ -52,6 +52,12 @@ fn managed_memory_is_refused() {
 }
 
 #[test]
+fn exported_memory_is_refused() {
+    require_labs!();
+    on_one_machine("exported_memory");
+}
+
+#[test]
 fn saving_is_off_by_default() {
     require_labs!();
     on_one_machine("off_by_default");
