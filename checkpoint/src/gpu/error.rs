@@ -8,7 +8,9 @@ use crate::tracee::TraceeError;
 /// A state of a process that the driver cannot save. It is found before anything is done to the process.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum Unsupported {
-    #[error("uses a GPU, and saving GPUs is off, as it has not been tested on a real one")]
+    #[error(
+        "uses a GPU, and saving GPUs is off without MOS_SAVE_GPUS=1, as it has not been tested on a real one"
+    )]
     NotEnabled,
     #[error("uses managed memory (cudaMallocManaged, __managed__), which NVIDIA's driver cannot save")]
     ManagedMemory,

@@ -367,6 +367,8 @@ mod tests {
         assert_eq!(limits(&machine), [(1 << 30, 200_000_000)]);
         let all = machine.offer(0, 0);
         assert!(all.mem_total_bytes <= 1 << 30 && all.mem_available_bytes > 0);
+        // A group is of one version only.
+        fs::remove_file(folder.path().join("memory.max")).expect("removed");
         write("memory.limit_in_bytes", "5000\n");
         write("memory.usage_in_bytes", "4000\n");
         write("memory.stat", "inactive_file 1\ntotal_inactive_file 1000\ntotal_active_file 500\n");

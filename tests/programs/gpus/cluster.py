@@ -105,7 +105,8 @@ def more_gpu_memory_than_main_memory() -> None:
 
 def preemption() -> None:
     job = Queued().submit("-m 1G --on node1")
-    sh("cd /data; mosq submit --urgent --on node1 --gres gpu:1 -o /dev/null sh -c 'until [ -e done ]; do sleep 0.1; done'", user="root")
+    waiter = "sh -c 'until [ -e done ]; do sleep 0.1; done'"
+    sh(f"cd /data; mosq submit --urgent --on node1 --gres gpu:1 -o /dev/null {waiter}", user="root")
     job.reaches("parked")
     (DATA / "done").touch()
     job.finish()

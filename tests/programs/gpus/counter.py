@@ -1,4 +1,4 @@
-"""Counts in GPU memory, and in the file `ticks`, until the file `stop` appears. Then checks all of its GPU memory, and writes `result`.
+"""Counts in GPU memory, and in the file `ticks`, until the file `stop` appears. Then checks all of it, and writes `result`.
 
 It needs only libcuda.so.1, the real one or the stand-in.
 """

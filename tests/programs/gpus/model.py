@@ -1,7 +1,7 @@
 """Holds a model's weights on the GPU:  model.py GIB [PORT]
 
-It counts in `ticks` with a small computation until the file `stop` appears, checks its weights, and writes `result`. With a port, it
-also answers each HTTP request for /NUMBER with the output of a network for that input.
+It counts in `ticks` with a small computation until the file `stop` appears, checks its weights, and writes `result`. With a
+port, it also answers each HTTP request for /NUMBER with the output of a network for that input.
 """
 import http.server
 import itertools

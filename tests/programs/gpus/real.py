@@ -71,7 +71,8 @@ def plain_checkpoint(job: Job) -> None:
 def plain_move(job: Job) -> None:
     """Sends the image through a pipe at the rate of the link, into a restore that runs at the same time."""
     driver(job.process.pid, "Lock", "Checkpoint")
-    with subprocess.Popen(["migckpt", "dump", str(job.process.pid), "--to", "-"], stdout=subprocess.PIPE, pipesize=1 << 20) as dump:
+    words = ["migckpt", "dump", str(job.process.pid), "--to", "-"]
+    with subprocess.Popen(words, stdout=subprocess.PIPE, pipesize=1 << 20) as dump:
         restore = subprocess.Popen(["migckpt", "restore", "--own-pids", "-"], stdin=subprocess.PIPE, pipesize=1 << 20)
         assert dump.stdout and restore.stdin
         splice = ctypes.CDLL(None).splice
@@ -95,7 +96,8 @@ def pinned_copy(gib: int) -> float:
     """The time for this much memory to go from the GPU to pinned memory and back."""
     code = """if True:
         import time, torch
-        there, here = torch.empty(1 << 30, dtype=torch.uint8, device="cuda"), torch.empty(1 << 30, dtype=torch.uint8, pin_memory=True)
+        there = torch.empty(1 << 30, dtype=torch.uint8, device="cuda")
+        here = torch.empty(1 << 30, dtype=torch.uint8, pin_memory=True)
         for _ in range(3):
             begun = time.time(); here.copy_(there); there.copy_(here); torch.cuda.synchronize(); took = time.time() - begun
         print(took)"""

@@ -167,7 +167,7 @@ def the_driver_fails() -> None:
 
 
 def held_at(job: Job, action: int, *words: str) -> subprocess.Popen[bytes]:
-    """Starts `migckpt`, and waits until the driver is in the middle of an action. That goes on when the file `hold-ACTION` is gone."""
+    """Starts `migckpt`, and waits until the driver is in the middle of an action. It goes on when `hold-ACTION` is gone."""
     (GPUS / "held").unlink(missing_ok=True)
     (GPUS / f"hold-{action}").touch()
     command = job.start("migckpt", *words)

@@ -252,6 +252,10 @@ impl Share {
         self.counted.get(GPU).map_or(0, |numbers| numbers.len() as u32)
     }
 
+    /// Why a job with [fixed devices](Share::has_fixed_devices) is neither saved nor moved.
+    pub const FIXED_DEVICES: &str =
+        "it has devices that cannot be exchanged, such as MIG instances or licences";
+
     /// Whether it has counted resources that a saved job could not exchange for others. Only whole GPUs that a driver names can be.
     pub fn has_fixed_devices(&self) -> bool {
         self.counted.keys().any(|kind| kind != GPU)

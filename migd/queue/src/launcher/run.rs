@@ -150,8 +150,13 @@ impl Run {
 
     /// Fails if the run could not go on with other devices than those that it has.
     pub fn check_devices(&self) -> Result<(), String> {
-        let is_tied = self.share().has_fixed_devices() || !self.place.gpus.borrow().can_be_exchanged();
-        if is_tied { Err("it has devices".into()) } else { Ok(()) }
+        if self.share().has_fixed_devices() {
+            return Err(Share::FIXED_DEVICES.into());
+        }
+        if !self.place.gpus.borrow().can_be_exchanged() {
+            return Err("its variables name its GPUs, as its control group cannot deny the others".into());
+        }
+        Ok(())
     }
 
     fn quota(&self) -> CpuQuota {

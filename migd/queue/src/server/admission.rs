@@ -219,6 +219,14 @@ impl Server {
         if fits(job) || (job.spec.may_be_too_wide && fits(&narrowed())) {
             return Ok(());
         }
+        if let Some(kind) = &job.spec.resources.gpus.kind
+            && let Some(kinds) = self.gpu_kinds_other_than(kind)
+        {
+            return Err(refused(
+                format!("no node has GPUs of the type `{}`", api::shortened(kind)),
+                &format!("name no type, or one of these: {}", Vec::from_iter(kinds).join(", ")),
+            ));
+        }
         let would_if_shared = !job.is_shared && fits(&JobRecord { is_shared: true, ..job.clone() });
         Err(match would_if_shared {
             true => refused(

@@ -8,6 +8,7 @@ use super::nodes::Node;
 use crate::store::records::JobRecord;
 use queue_api::gpus::{GPU, GpuEntry, GpuId};
 use queue_api::{State, TaskId};
+use std::collections::BTreeSet;
 
 /// The name of the counted resource for GPUs of a type.
 pub fn resource_of(kind: &str) -> String {
@@ -57,13 +58,17 @@ fn choose(mut free: Vec<GpuId>, count: usize, awaited: &[&str]) -> Option<Vec<Gp
     Some(chosen)
 }
 
-/// Chooses a free GPU of the same model for each one that a saved task has had: the very same one, if that is free.
-fn choose_alike(mut free: Vec<GpuId>, had: &[GpuId]) -> Option<Vec<GpuId>> {
-    free.sort_by_key(|gpu| had.iter().all(|old| old.uuid != gpu.uuid));
-    let take = |old: &GpuId| Some(free.remove(free.iter().position(|gpu| gpu.model == old.model)?));
-    let mut chosen: Vec<GpuId> = had.iter().map(take).collect::<Option<_>>()?;
-    chosen.sort_by_key(|gpu| gpu.number);
-    Some(chosen)
+/// Chooses a free GPU of the same model for each one that a saved task has had: the very same ones, if all of them are free.
+///
+/// The models must come in the same order. The programs that the task starts afterwards number its GPUs as they lie on the bus, and
+/// have to agree with those that were saved.
+fn choose_alike(free: &[GpuId], had: &[GpuId]) -> Option<Vec<GpuId>> {
+    let in_order = |suits: fn(&GpuId, &GpuId) -> bool| {
+        let mut rest = free.iter();
+        had.iter().map(|old| rest.find(|gpu| suits(gpu, old)).cloned()).collect::<Option<_>>()
+    };
+    in_order(|gpu, old| gpu.uuid == old.uuid && gpu.model == old.model)
+        .or_else(|| in_order(|gpu, old| gpu.model == old.model))
 }
 
 impl Server {
@@ -98,7 +103,11 @@ impl Server {
 
     /// The GPUs of a node on which a task can go on that has had these. `None`: too few of their models are free.
     pub(super) fn gpus_like(&self, had: &[GpuId], node: usize) -> Option<Vec<GpuId>> {
-        if had.is_empty() { Some(Vec::new()) } else { choose_alike(self.free_gpus(node).collect(), had) }
+        if had.is_empty() {
+            Some(Vec::new())
+        } else {
+            choose_alike(&Vec::from_iter(self.free_gpus(node)), had)
+        }
     }
 
     /// The GPUs that a job gets on a node, where it asks for `count`. `None`: too few of its type are free.
@@ -120,6 +129,14 @@ impl Server {
             awaited.extend(waiting.filter_map(|job| job.record.spec.resources.gpus.kind.as_deref()));
         }
         choose(free, count as usize, &awaited)
+    }
+
+    /// The types of the cluster's GPUs, if `kind` is none of them, nor a class of a node with GPUs.
+    pub(super) fn gpu_kinds_other_than(&self, kind: &str) -> Option<BTreeSet<&str>> {
+        let all = || self.nodes.iter().flat_map(|node| node.gpus().iter().map(move |gpu| (node, &gpu.id)));
+        let kinds = all().map(|(_, gpu)| gpu.kind.as_str()).filter(|kind| !kind.is_empty());
+        Some(BTreeSet::from_iter(kinds))
+            .filter(|kinds| !kinds.is_empty() && !all().any(|(node, gpu)| node.serves(gpu, kind)))
     }
 
     /// Counts anew what the runs hold after a node's GPUs have changed, and notes in each task which of its GPUs has failed.
@@ -182,10 +199,11 @@ mod tests {
         let mut all = gpus(&["h200", "t4", "h200", "h200"]);
         all.iter_mut().for_each(|gpu| gpu.model = gpu.kind.to_uppercase());
         let numbers = |free: &[GpuId], had: &[GpuId]| {
-            Some(Vec::from_iter(choose_alike(free.into(), had)?.iter().map(|gpu| gpu.number)))
+            Some(Vec::from_iter(choose_alike(free, had)?.iter().map(|gpu| gpu.number)))
         };
         assert_eq!(numbers(&all, &all[2..3]), Some(vec![2]));
-        assert_eq!(numbers(&all[1..], &all[..2]), Some(vec![1, 2]));
+        assert_eq!(numbers(&[&all[1..2], &all[3..]].concat(), &all[1..3]), Some(vec![1, 3]));
+        assert_eq!(numbers(&all[1..], &all[..2]), None, "the models would change places");
         assert_eq!(numbers(&all[1..3], &all[2..]), None);
     }
 

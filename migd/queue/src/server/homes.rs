@@ -72,7 +72,7 @@ impl Server {
         let ties = [
             (job.record.is_allocation, "it runs in the foreground"),
             (!job.record.is_shared, "its folder or its output is in no shared folder"),
-            (has_devices, "it has devices"),
+            (has_devices, queue_api::Share::FIXED_DEVICES),
         ];
         ties.into_iter().try_for_each(|(holds, why)| if holds { Err(why) } else { Ok(()) })?;
         if job.record.copy.is_some() {

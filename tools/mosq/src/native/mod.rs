@@ -83,7 +83,7 @@ enum Verb {
         #[command(flatten)]
         jobs: Targets,
     },
-    /// Let jobs go on that were saved at their time limit
+    /// Continue jobs that were saved at their time limit, or whose restore has failed
     Resume {
         /// The further time [default: as much as before]
         #[arg(short, long, value_parser = values::seconds)]

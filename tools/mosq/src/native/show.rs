@@ -147,6 +147,9 @@ pub fn why(common: &Common, target: &Target) -> Ending {
             (State::Timeout, _) if entry.is_saved => {
                 Some(format!("`mosq resume {} -t TIME` goes on", entry.job))
             }
+            (State::Failed, _) if entry.is_saved => {
+                Some(format!("its work is saved, and `mosq resume {}` tries again", entry.job))
+            }
             (State::Failed, _) => Some(format!("`mosq logs {}` shows its output", server::id_of(entry))),
             _ => None,
         };

@@ -29,8 +29,11 @@ const REPEATED: [&str; 6] =
 
 /// Applies the options. The numbers of ranks and nodes, and `--gres`, must have been applied.
 pub fn apply(line: &Line, needs: &mut Resources) -> Result<(), Stop> {
-    if let Some(count) = read_count(line, "gpus-per-node", needs)? {
-        needs.counted.insert(GPU.into(), count);
+    if let Some(count) = read_count(line, "gpus-per-node", needs)?
+        && needs.counted.insert(GPU.into(), count).is_some_and(|of_gres| of_gres != count)
+        && let Some(given) = line.last("gpus-per-node")
+    {
+        return Err(given.wrong("--gres names another number of GPUs; give only one of the two"));
     }
     needs.gpus.total = read_count(line, "gpus", needs)?;
     needs.gpus.per_rank = read_count(line, "gpus-per-task", needs)?;

@@ -241,9 +241,14 @@ mod tests {
 
     #[test]
     fn what_would_change_the_result_is_refused_by_name() {
-        for words in
-            ["--constraint=a|b", "--partition=a,b", "--gpus=a:1,b:1", "--gpu-bind=near", "--licenses=x"]
-        {
+        for words in [
+            "--constraint=a|b",
+            "--partition=a,b",
+            "--gpus=a:1,b:1",
+            "--gpu-bind=near",
+            "--licenses=x",
+            "--gpus-per-node=2 --gres=gpu:1",
+        ] {
             let why = job(words).expect_err(words).in_three_parts().why;
             assert!(why.contains(words.split('=').next().expect("a name")), "{why}");
         }
