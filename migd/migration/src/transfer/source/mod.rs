@@ -149,6 +149,8 @@ impl Leaving {
         out.extend_stall_limit(crate::time_for(pids.len()));
         node.tell_directories(tree)?;
         let now = memory.is_wanted().then(|| node.relations()).flatten();
+        // A node may not have heard yet of a process that ended just before the freeze.
+        let now = now.filter(|now| now.len() == pids.len());
         memory.tell_frozen(&mut out, now.as_deref(), node.work_where_shown(&pids))?;
         // Pre-copy follows only the first of several processes with one memory.
         if memory.follows_all(&pids) {
