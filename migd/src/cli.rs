@@ -7,8 +7,6 @@ use migration::{fork_server, home, host, keeper, relay, sandbox, watchdog, watch
 use setup::config::{ConfigError, Settings};
 use std::path::PathBuf;
 use std::process::ExitCode;
-use tracing_subscriber::filter::Targets;
-use tracing_subscriber::prelude::*;
 
 /// The node daemon: membership, load, migrations
 #[derive(Parser)]
@@ -93,10 +91,7 @@ pub fn main() -> ExitCode {
     if let Some(Role::Queue(Queue::Gate { command })) = &cli.command {
         return queue::launcher::gate(command);
     }
-    let wanted = std::env::var("MIGD_LOG").ok().and_then(|text| text.parse().ok());
-    let log = tracing_subscriber::fmt::layer().with_writer(std::io::stderr).with_ansi(false);
-    let wanted = wanted.unwrap_or_else(|| Targets::new().with_default(tracing::Level::INFO));
-    tracing_subscriber::registry().with(log).with(wanted).init();
+    crate::log::start();
     machine::priority::raise();
     // A login has 1,024 descriptors, and a job may have more than that.
     linux::rlimit::raise_files();

@@ -53,6 +53,8 @@ pub fn main(flags: Settings, file: Option<PathBuf>) -> anyhow::Result<()> {
 async fn serve(config: Config, read_settings: ReadSettings) -> anyhow::Result<()> {
     let mut terminate = signal(SignalKind::terminate())?;
     let mut interrupt = signal(SignalKind::interrupt())?;
+    // The package's removal and `mosctl cluster leave` send this, and then SIGTERM.
+    let mut retire = signal(SignalKind::user_defined2())?;
     let mut hang_up = signal(SignalKind::hangup())?;
     make_folder(&config.state_dir, 0o700)?;
     make_folder(&config.run_dir, 0o755)?;
@@ -136,15 +138,17 @@ async fn serve(config: Config, read_settings: ReadSettings) -> anyhow::Result<()
     tokio::spawn(service_manager::feed_watchdog(Arc::clone(&daemon)));
     service_manager::tell("READY=1");
     tracing::info!(node = daemon.config.name, %address, version = env!("CARGO_PKG_VERSION"), "started");
-    loop {
+    let is_for_good = loop {
         tokio::select! {
-            _ = terminate.recv() => break,
-            _ = interrupt.recv() => break,
+            biased;
+            _ = retire.recv() => break true,
+            _ = terminate.recv() => break false,
+            _ = interrupt.recv() => break false,
             // The outcome is in the log, and in `mosctl status`.
             _ = hang_up.recv() => drop(settings::reload(&daemon).await),
         }
-    }
-    stop(&daemon).await;
+    };
+    stop(&daemon, is_for_good).await;
     Ok(())
 }
 
@@ -170,11 +174,12 @@ fn find_shepherds(daemon: &Arc<Daemon>) {
     }
 }
 
-/// Evacuates a machine that shuts down. Brings processes home and sends guests home as far as time allows, takes last checkpoints, and leaves the cluster.
-async fn stop(daemon: &Arc<Daemon>) {
+/// Evacuates a machine that shuts down, or whose daemon stops for good. Brings processes home and sends guests home as far as time
+/// allows, takes last checkpoints, and leaves the cluster.
+async fn stop(daemon: &Arc<Daemon>, is_for_good: bool) {
     services::floating::give_up(daemon).await;
-    if !daemon.config.shared.is_empty() && shutdown::is_under_way().await {
-        tracing::info!("the machine shuts down: jobs get other homes");
+    if !daemon.config.shared.is_empty() && (is_for_good || shutdown::is_under_way().await) {
+        tracing::info!("this node goes out of service: jobs get other homes");
         service_manager::tell(&format!(
             "STOPPING=1\nEXTEND_TIMEOUT_USEC={}",
             (2 * EVACUATION_LIMIT).as_micros()
@@ -195,6 +200,9 @@ async fn stop(daemon: &Arc<Daemon>) {
         tracing::warn!("not all checkpoints were written in time; their shepherds go on with them");
     }
     registry::save_last(daemon);
+    if is_for_good {
+        services::proxy::retire(daemon).await;
+    }
     let (done, told) = oneshot::channel();
     if daemon.membership.try_send(membership::Input::Leave(done)).is_ok() {
         let _ = tokio::time::timeout(Duration::from_secs(1), told).await;

@@ -15,7 +15,7 @@
 //! | `addresses`, `services` | grants jobs addresses of their own; this node's proxy, and the leases of services' copies |
 //! | `jobs`, `guests` | this home's processes; other homes' processes on this node |
 //! | `cluster`, `events` | the other nodes; what has happened |
-//! | `node`, `shepherds` | this machine; the start of shepherds |
+//! | `node`, `shepherds`, `log` | this machine; the start of shepherds; the form of the log |
 //!
 //! No page of any process passes through the daemon, and a restart costs no job.
 #![forbid(unsafe_code)]
@@ -31,6 +31,7 @@ mod daemon;
 mod events;
 mod guests;
 mod jobs;
+mod log;
 mod mount;
 mod moves;
 mod node;

@@ -94,6 +94,8 @@ struct Driver {
     saved: Vec<Identity>,
     /// Another node has come back, or we have.
     is_healing: bool,
+    /// This node declares itself down, as its daemon stops.
+    is_leaving: bool,
     /// The members under suspicion, and since when.
     suspects: Vec<(foca::Member<Identity>, Instant)>,
     /// The members that are down by a rumour, and since when.
@@ -119,6 +121,7 @@ pub async fn run(daemon: Arc<Daemon>, start_number: u64, mut inputs: mpsc::Recei
         timers: BinaryHeap::new(),
         saved,
         is_healing: false,
+        is_leaving: false,
         suspects: Vec::new(),
         rumours: Vec::new(),
         resting: None,
@@ -145,6 +148,7 @@ pub async fn run(daemon: Arc<Daemon>, start_number: u64, mut inputs: mpsc::Recei
                     driver.settle_packet_of(Some(&from), result);
                 }
                 Some(Input::Leave(done)) => {
+                    driver.is_leaving = true;
                     let result = driver.foca.leave_cluster(&mut driver.runtime);
                     driver.settle(result);
                     let _ = done.send(());
@@ -244,6 +248,7 @@ impl Driver {
                     }
                     renewed = Some(id);
                 }
+                OwnedNotification::Defunct if self.is_leaving => {}
                 OwnedNotification::Defunct => tracing::warn!("declared down by others"),
                 _ => continue,
             }

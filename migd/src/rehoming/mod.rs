@@ -87,7 +87,7 @@ pub async fn before_shutdown(daemon: &Arc<Daemon>) {
         daemon.lock().own.switch(|switches| switches.draining = true);
         daemon.load_now.notify_one();
         for (job, why) in give_all_away(Arc::clone(daemon)).await.1 {
-            tracing::warn!(job, why, "it ends with this machine");
+            tracing::warn!(job, why, "it has got no other home");
         }
     }
 }

@@ -18,7 +18,7 @@ use queue::Table;
 use queue_api::services::ProxyState;
 use std::path::Path;
 use std::sync::Arc;
-use tokio::sync::{Notify, watch};
+use tokio::sync::{Mutex, Notify, watch};
 
 /// The file in the state folder with the last table. So a node serves its routes after a restart, even without the queue.
 const TABLE_FILE: &str = "routes.json";
@@ -31,6 +31,8 @@ pub struct Services {
     holders: floating::Holders,
     /// Has the proxy close each client's connection after its next answer.
     shed_clients: Notify,
+    /// Held while the proxy is started or changed.
+    proxy_turn: Mutex<()>,
 }
 
 impl Services {
@@ -41,6 +43,7 @@ impl Services {
             leases: leases::Leases::load(state_dir),
             holders: floating::Holders::default(),
             shed_clients: Notify::new(),
+            proxy_turn: Mutex::new(()),
         }
     }
 

@@ -86,6 +86,8 @@ async fn follow(
     shape: Shape,
     served: &mut Option<Shape>,
 ) -> Result<(), String> {
+    let services = daemon.services();
+    let _turn = services.proxy_turn.lock().await;
     let haproxy = Haproxy::in_folder(&daemon.config.run_dir);
     if shape.routes.is_empty() {
         if served.replace(shape.clone()) != Some(shape) {
@@ -137,6 +139,13 @@ pub async fn run(daemon: Arc<Daemon>) {
             () = tokio::time::sleep(LOOK_EVERY), if !stored.routes.is_empty() => {}
         }
     }
+}
+
+/// Stops the proxy, which would otherwise outlive the daemon and serve routes that nobody keeps up to date.
+pub async fn retire(daemon: &Daemon) {
+    // The turn is not given back, so that nothing starts another proxy.
+    std::mem::forget(daemon.services().proxy_turn.lock().await);
+    Haproxy::in_folder(&daemon.config.run_dir).stop().await;
 }
 
 /// Each service with the requests or connections that this node's proxy has taken for it since its routes have changed, and with

@@ -143,6 +143,9 @@ pub fn main(arguments: Arguments) -> anyhow::Result<()> {
         let lock = std::fs::File::create(arguments.socket.with_extension("lock"))?;
         let _lock = nix::fcntl::Flock::lock(lock, nix::fcntl::FlockArg::LockExclusiveNonblock)
             .map_err(|(_, errno)| errno)?;
+        // A purge of the package ends what is left in them.
+        let groups = arguments.group.iter().map(|group| format!("{}\n", group.display()));
+        std::fs::write(arguments.socket.with_extension("groups"), String::from_iter(groups))?;
         let launcher = Rc::new(Launcher {
             node: arguments.node,
             groups: Groups::open(arguments.group).await?,

@@ -9,7 +9,7 @@ use crate::link::{Cause, End, Order, Part, RunOrder, Serial, Work};
 use crate::store::records::{JobRecord, TaskRecord};
 use loadsched::queue::{self as order, Amount};
 use queue_api::gpus::{GPU, GpuUse};
-use queue_api::{Exit, Placement, Response, Share, State, Sum, node_order};
+use queue_api::{Exit, Placement, Response, Share, State, Sum, TaskId, node_order};
 use std::collections::BTreeMap;
 
 /// How often a task is started again after the loss of a node. It may be the cause.
@@ -110,6 +110,23 @@ impl Run {
     }
 }
 
+/// Writes the end of a run to the log. It is a warning if the cluster is the cause, and not the job or its user.
+fn log_end(task: TaskId, record: &TaskRecord, cause: Cause) {
+    let TaskRecord { state, note, is_saved, .. } = record;
+    let status = record.exit.map(Exit::status);
+    let what = match state {
+        State::Pending => "a job is requeued",
+        State::Parked => "a job is parked",
+        _ => "a job has ended",
+    };
+    match cause {
+        Cause::Lost | Cause::Unfit | Cause::OutOfMemory => {
+            tracing::warn!(%task, ?state, status, note, "{what}")
+        }
+        _ => tracing::info!(%task, ?state, status, is_saved, note, "{what}"),
+    }
+}
+
 impl Server {
     /// What the runs hold of each node.
     pub(super) fn reserved(&self) -> Vec<Amount> {
@@ -196,6 +213,8 @@ impl Server {
         job.holder.iter().for_each(|holder| {
             holder.say(Response::Granted(Box::new(part.placement.clone()), Box::new(job.record.spec.clone())))
         });
+        let (task, user, resumes) = (part.placement.task, &job.record.owner.name, part.resumes);
+        tracing::info!(%task, user, node = part.placement.shares[0].node, resumes, "a job starts");
         self.record_start(&part, home, self.now_ms);
         for (share, node) in
             Vec::from_iter(self.runs.get(&part.serial)?.parts.iter().map(|(node, _)| *node).enumerate())
@@ -338,6 +357,7 @@ impl Server {
             _ if task.exit == Some(Exit::Code(0)) => State::Completed,
             _ => State::Failed,
         };
+        log_end(record.task_id(run.index), &task, end.cause);
         let sum = Sum {
             user: record.owner.name.clone(),
             account: record.spec.account.clone(),

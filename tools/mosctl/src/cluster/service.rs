@@ -23,7 +23,11 @@ pub fn start() -> Result<(), String> {
 
 /// Stops the daemon for good. Returns when it has ended.
 pub fn stop() -> Result<(), String> {
-    let _progress = Progress::begin("the daemon brings processes home, and stops");
+    let _progress = Progress::begin("the daemon gives jobs other homes, brings processes home, and stops");
+    if systemctl(&["is-active"]).is_ok() {
+        // This signal tells the daemon that it will not be back.
+        systemctl(&["kill", "--kill-whom=main", "--signal=USR2"])?;
+    }
     systemctl(&["disable", "--now"]).map(drop)
 }
 
