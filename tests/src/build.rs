@@ -17,6 +17,20 @@ pub fn program(name: &str) -> PathBuf {
     binaries().join(name)
 }
 
+/// The top of the source tree.
+pub fn source() -> &'static Path {
+    Path::new(env!("CARGO_MANIFEST_DIR")).parent().expect("the source tree")
+}
+
+/// The Debian package of the programs. The first call builds it.
+pub fn package() -> &'static Path {
+    static PACKAGE: OnceLock<PathBuf> = OnceLock::new();
+    PACKAGE.get_or_init(|| {
+        let mut build = Command::new(source().join("tools/debian/build"));
+        crate::lab::Ran::of(build.arg(binaries()).arg(binaries().join("debian"))).ok().trim().into()
+    })
+}
+
 fn build() -> PathBuf {
     let test = std::env::current_exe().expect("a test knows where it is");
     let folder = test.ancestors().nth(5).expect("target/PROFILE/build/PACKAGE/HASH/out/TEST").to_path_buf();

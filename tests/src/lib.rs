@@ -1,4 +1,4 @@
-//! The harness of the whole-system tests: labs that clean up after themselves, terminals, and jobs that check
+//! The harness of the whole-system tests: labs and machines with systemd that clean up after themselves, terminals, and jobs that check
 //! themselves.
 //!
 //! A test that cannot run here (no root, no namespaces) reports that through [`skip`], and `.ci/run` counts it as
@@ -6,6 +6,7 @@
 
 #![forbid(unsafe_code)]
 
+pub mod bed;
 pub mod build;
 pub mod lab;
 pub mod memory;
@@ -61,6 +62,18 @@ macro_rules! still_lab {
     ($nodes:expr $(, $option:expr)* $(,)?) => {{
         $crate::require_labs!();
         $crate::lab::Lab::still($nodes, &[$($option),*])
+    }};
+}
+
+/// A [`Bed`](bed::Bed), or the end of the test as skipped where there can be none.
+#[macro_export]
+macro_rules! bed {
+    () => {{
+        $crate::require_labs!();
+        match $crate::bed::Bed::obstacle() {
+            Some(why) => return $crate::skip(why),
+            None => $crate::bed::Bed::up(),
+        }
     }};
 }
 

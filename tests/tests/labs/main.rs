@@ -23,5 +23,6 @@ mod recovery;
 mod services;
 mod sockets;
 mod steps;
+mod systemd;
 mod tooling;
 mod workloads;
