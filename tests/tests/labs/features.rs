@@ -10,6 +10,7 @@ mod files;
 mod kernel_objects;
 mod memory;
 mod processes;
+mod promises;
 mod signals_and_time;
 mod sockets;
 mod terminals;
@@ -147,6 +148,16 @@ fn the_table_tells_the_truth() {
         ));
         for (feature, saved, moved, note) in *features {
             table.push_str(&format!("| {feature} | {} | {} | {note} |\n", text(saved), text(moved)));
+        }
+    }
+    for (title, promises) in promises::SECTIONS {
+        table.push_str(&format!("\n## {title}\n\n| promise | test |\n|---|---|\n"));
+        for (promise, file, test) in *promises {
+            assert!(
+                source(file).contains(&format!("#[test]\nfn {test}()")),
+                "{test} in {file} is gone, or is ignored"
+            );
+            table.push_str(&format!("| {promise} | `{test}` |\n"));
         }
     }
     let path = root().join("docs/features.md");

@@ -52,7 +52,8 @@ fn assert_has(text: &str, words: &str) {
 #[test]
 fn jobs_and_a_service_go_on_through_a_reboot_of_each_node() {
     let bed = bed!();
-    bed.sh("node1", "findmnt /dev/hugepages").ok();
+    // This mount reports no changes, which must not tie the jobs to their node.
+    bed.sh("node1", "findmnt /dev/hugepages || ! grep hugetlbfs /proc/filesystems").ok();
     let counters = NODES.map(|node| Counter::submit(&bed, node));
     start_service(&bed);
     for (node, other) in [("node1", "node2"), ("node2", "node1")] {

@@ -63,7 +63,6 @@ fn an_evacuation_moves_one_copy_and_replaces_another() {
 }
 
 #[test]
-#[ignore = "long"]
 fn copies_outside_of_shared_folders_are_guests() {
     let Some(site) = Site::new(2, &["curl"]) else { return };
     site.root(&format!("cd /srv; mosctl service start web -n 2 -- {APP}"));
@@ -74,7 +73,6 @@ fn copies_outside_of_shared_folders_are_guests() {
 }
 
 #[test]
-#[ignore = "long"]
 fn a_copy_leaves_a_crowded_node_with_its_memory() {
     let Some(site) = Site::new(2, &["curl"]) else { return };
     site.root(&format!("mosctl service start web -- {APP}"));

@@ -9,7 +9,6 @@ fn start_away(site: &Site, script: &str) {
 }
 
 #[test]
-#[ignore = "long"]
 fn a_copy_goes_on_from_its_checkpoint_when_its_node_dies() {
     let Some(site) = Site::new(3, &["curl", "haproxy"]) else { return };
     site.root("mosctl drain node1");
@@ -45,7 +44,6 @@ fn a_copy_goes_on_from_its_checkpoint_when_its_node_dies() {
 }
 
 #[test]
-#[ignore = "long"]
 fn the_first_of_two_nodes_takes_all_copies_with_the_memory_that_they_need() {
     let Some(site) = Site::new(2, &[]) else { return };
     let grows = "python3 -S -c 'import time; ballast = b\"x\" * (300 << 20); time.sleep(600)'";
@@ -67,7 +65,6 @@ fn the_first_of_two_nodes_takes_all_copies_with_the_memory_that_they_need() {
 }
 
 #[test]
-#[ignore = "long"]
 fn a_copy_takes_its_address_and_its_clients_along() {
     let Some(site) = Site::new(3, &["curl"]) else { return };
     start_away(&site, &format!("mosctl service start web --address {}200 --port 80 -- {APP}", site.network));
@@ -88,7 +85,6 @@ fn a_copy_takes_its_address_and_its_clients_along() {
 }
 
 #[test]
-#[ignore = "long"]
 fn a_single_copy_never_runs_twice() {
     let Some(site) = Site::new(3, &[]) else { return };
     site.root(&format!(

@@ -55,7 +55,6 @@ fn requests_go_by_port_host_and_path() {
 }
 
 #[test]
-#[ignore = "long"]
 fn requests_wait_for_an_only_copy_that_restarts_and_moves() {
     let Some(site) = Site::new(3, &["curl", "haproxy", "wrk"]) else { return };
     site.root("mosctl drain node1");
@@ -78,7 +77,6 @@ fn requests_wait_for_an_only_copy_that_restarts_and_moves() {
 }
 
 #[test]
-#[ignore = "long"]
 fn an_address_of_ipv6_outlives_its_node() {
     let Some(site) = Site::with(3, &["curl", "haproxy"], "job_addresses=[\"fd00:77::100/120\"]") else {
         return;
@@ -97,7 +95,6 @@ fn an_address_of_ipv6_outlives_its_node() {
 }
 
 #[test]
-#[ignore = "long"]
 fn no_request_of_real_clients_fails_through_a_rolling_reboot() {
     let Some(site) =
         Site::new(4, &["curl", "haproxy", "wrk", "swaks", "psql", "nginx", "aiosmtpd", "openssl"])
