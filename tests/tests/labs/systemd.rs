@@ -79,6 +79,18 @@ fn jobs_and_a_service_go_on_through_a_reboot_of_each_node() {
 }
 
 #[test]
+fn a_job_of_two_nodes_starts_again_after_a_reboot_of_one() {
+    let bed = bed!();
+    let rank = "echo >>ranks; until [ -e enough ]; do sleep 0.1; done";
+    let job = bed.sh_as("alice", "node1", &format!("mosq submit -N 2 mosq run sh -c '{rank}'")).ok();
+    bed.until("node1", "[ $(wc -l </data/ranks) = 2 ]");
+    bed.reboot("node2");
+    bed.until("node1", "[ $(wc -l </data/ranks) = 4 ]");
+    bed.sh_as("alice", "node1", &format!("touch enough && mosq wait {job}")).ok();
+    assert_has(&bed.sh("node1", "journalctl -u migd -p warning").ok(), "a job is requeued");
+}
+
+#[test]
 fn a_logout_leaves_a_job_its_shared_memory_and_semaphores() {
     let bed = bed!();
     let job = "ipcmk --shmem 4096 && ipcmk --semaphore 1 && touch /dev/shm/alice && exec sleep infinity";
@@ -122,7 +134,7 @@ fn a_removal_evacuates_and_a_purge_leaves_nothing() {
     bed.sh("node2", "pgrep -u alice sleep").ok();
 
     bed.sh("node2", "dpkg --purge migd").ok();
-    let left = "pgrep -a 'migd|migckpt|^mos|sleep|python'; pgrep -a -u nobody; find /sys/fs/cgroup /run -name 'migd*' -o -name 'mosq*'";
+    let left = "pgrep -a 'migd|migckpt|^mos|sleep|python'; pgrep -a -u nobody; find /sys/fs/cgroup /run /tmp -name 'migd*' -o -name 'mosq*'";
     assert_eq!(bed.sh("node2", left).ok(), "");
     counter.finish(&bed, "node1");
 }

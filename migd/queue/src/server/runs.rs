@@ -97,8 +97,15 @@ impl Run {
     fn end(&self) -> Option<End> {
         let ends: Vec<&End> = self.parts.iter().map(|(_, end)| end.as_ref()).collect::<Option<_>>()?;
         let is_fault = |end: &&&End| !matches!(end.cause, Cause::Exited | Cause::Stopped);
-        let telling =
-            ends.iter().find(is_fault).filter(|_| ends[0].cause == Cause::Stopped).unwrap_or(&ends[0]);
+        let telling = match ends[0] {
+            End { cause: Cause::Stopped, .. } => ends.iter().find(is_fault),
+            // A script fails as soon as its ranks cannot be reached, which is before the loss of their node is known.
+            End { cause: Cause::Exited, exit, .. } if *exit != Some(Exit::Code(0)) => {
+                ends.iter().find(|end| end.cause == Cause::Lost)
+            }
+            _ => None,
+        };
+        let telling = telling.unwrap_or(&ends[0]);
         Some(End {
             cause: telling.cause,
             note: telling.note.clone(),
