@@ -70,7 +70,6 @@ fn a_failed_gpu_is_out_of_service_until_it_is_well() {
 }
 
 #[test]
-#[ignore = "long"]
 fn a_driver_that_hangs_holds_up_nothing_else() {
     require_labs!();
     let lab = cluster(&[&[H200; 2]], &[]);
