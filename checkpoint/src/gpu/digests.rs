@@ -1,4 +1,4 @@
-//! Finds the parts of a staging area that differ from the last checkpoint. A GPU has no marks for written pages that we could read.
+//! Finds the parts of a staging area that differ from the last checkpoint. The driver does not report which pages a GPU has written.
 
 use super::staging::BODY;
 use crate::inspect::parallel;

@@ -109,7 +109,7 @@ impl CudaProcess {
         Guarded { pid: self.pid, thread: self.thread, image: self.image.clone() }
     }
 
-    /// Notes the GPUs of a process that has them, and its memory on each. Fails if the driver could not save it.
+    /// Records which GPUs a process uses, and how much memory it has on each. Fails if the driver could not save it.
     pub fn measure(&mut self, machine: &Machine, uses: &[ProcessUse]) -> Result<(), GpuError> {
         let handles = Handles::of(self.pid).unwrap_or_default();
         if handles.has_managed_memory() {

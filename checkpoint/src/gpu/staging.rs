@@ -100,7 +100,7 @@ impl Staging {
         self.taken
     }
 
-    /// Makes the body like a new mapping whose pages are all present, behind what the driver still uses.
+    /// Fills the area with zeros after the last range that the driver still uses. This also makes those pages resident.
     pub fn clear(&mut self) -> Result<(), TraceeError> {
         self.taken = self.in_use.iter().last().map_or(0, |(_, end)| (end - BODY).next_multiple_of(HUGE_PAGE));
         let zeros = vec![0; HUGE_PAGE as usize];

@@ -17,7 +17,7 @@ use std::collections::{BTreeMap, HashMap};
 use std::sync::{Arc, Weak};
 
 const FORMAT: u32 = 3;
-/// Adds what format 3 has beyond the tables that `schema.sql` makes if they are missing.
+/// Adds the columns of format 3 to an older table `usage`. `schema.sql` only creates missing tables.
 const TO_FORMAT_3: &str = "ALTER TABLE usage ADD COLUMN reserved_gpu_ms BIGINT NOT NULL DEFAULT 0; \
     ALTER TABLE usage ADD COLUMN gpu_busy_ms BIGINT NOT NULL DEFAULT 0; \
     ALTER TABLE usage ADD COLUMN gpu_peak_bytes BIGINT NOT NULL DEFAULT 0";
