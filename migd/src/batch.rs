@@ -10,6 +10,7 @@ use crate::services::leases;
 use crate::{Daemon, addresses, rehoming, shepherds};
 use api::{Request, Response};
 use cluster_key::preamble::PreambleKind;
+use machine::scopes::Scope;
 use nix::libc;
 use nix::unistd::{Gid, User, getgrouplist};
 use parking_lot::Mutex;
@@ -130,6 +131,7 @@ impl Cluster for Link {
     fn start_launcher(&self, arguments: &[String]) -> io::Result<()> {
         let config = &self.daemon.config;
         let mut groups = parent_groups(config.guest_group.as_ref());
+        let in_scope = Scope::JOBS.folder().is_some_and(|scope| groups.contains(&scope));
         // In version 1, the rules that keep a job from the GPUs of others have a hierarchy of their own.
         groups.extend(
             machine::own_group("devices").filter(|group| !groups.is_empty() && !groups.contains(group)),
@@ -144,6 +146,7 @@ impl Cluster for Link {
         let words: Vec<&str> = ["migd", "queue", "launcher"]
             .into_iter()
             .chain(arguments.iter().chain(&groups).map(String::as_str))
+            .chain(in_scope.then_some("--in-scope"))
             .collect();
         shepherds::spawn(&words, None).map(drop)
     }

@@ -17,7 +17,7 @@
 //! | `cluster`, `events` | the other nodes; what has happened |
 //! | `node`, `shepherds`, `log` | this machine; the start of shepherds; the form of the log |
 //!
-//! No page of any process passes through the daemon, so moved processes outlive a restart. The streams of `mosq run` do not.
+//! No page of any process passes through the daemon, so moved processes outlive a restart. The streams of `mosq run` are resumed after one.
 #![forbid(unsafe_code)]
 
 mod addresses;

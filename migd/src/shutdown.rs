@@ -51,7 +51,7 @@ pub async fn run(daemon: Arc<Daemon>) {
     }
 }
 
-/// The jobs of the queue need no lock: they lie in the daemon's own unit, and it evacuates them when it is stopped.
+/// The jobs of the queue need no lock: their scope is stopped after the daemon, which evacuates them first.
 fn is_needed(daemon: &Daemon) -> bool {
     let jobs = &daemon.lock().jobs;
     let is_detached = |pid| jobs.job_of(pid).is_some_and(|job| job.spec.number.is_some());

@@ -19,7 +19,7 @@ const ARROWS: [(&str, &[&str]); 14] = [
     ("wire", &["api", "cluster_key", "machine"]),
     ("machine", &["checkpoint"]),
     ("checkpoint", &["linux"]),
-    ("queue", &["checkpoint", "loadsched", "queue_api", "setup"]),
+    ("queue", &["loadsched", "machine", "queue_api", "setup"]),
     ("remote_store", &["api", "checkpoint"]),
     ("web", &["queue_api"]),
     ("queue_api", &["api", "linux"]),

@@ -12,6 +12,7 @@ pub mod intake;
 pub mod priority;
 pub mod process;
 pub mod room;
+pub mod scopes;
 pub mod shared_folder;
 
 use linux::control_groups::folders;

@@ -13,12 +13,15 @@ use crate::{Cluster, Runs, error};
 use anyhow::{Context, Result, anyhow, bail};
 use api::{ApiError, ErrorKind};
 use queue_api::Opening;
+use queue_api::step::{FromCommand, StepCall};
 use serde::{Deserialize, Serialize};
 use setup::config::Config;
+use std::io;
 use std::os::unix::fs::DirBuilderExt;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
+use tokio::io::{AsyncWriteExt, BufReader};
 use tokio::sync::Mutex;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
@@ -99,7 +102,7 @@ impl Gateway {
         self.config.state_dir.join("queue/queue.db")
     }
 
-    fn remember(&self, name: &str) -> std::io::Result<()> {
+    fn remember(&self, name: &str) -> io::Result<()> {
         let (mut server, folder) = (self.server.lock(), self.config.state_dir.join("queue"));
         if server.as_deref() != Some(name) || !self.is_used() {
             std::fs::DirBuilder::new().recursive(true).mode(0o700).create(&folder)?;
@@ -192,9 +195,10 @@ impl Gateway {
     /// Serves a command of a user of this node.
     pub async fn serve_user(self: &Arc<Self>, mut stream: Stream, owner: Owner) -> Result<()> {
         let deadline = Instant::now() + SERVER_LIMIT;
-        let (opened, what) = match timeout(ANSWER_LIMIT, link::read(&mut stream)).await?? {
+        let opening = timeout(ANSWER_LIMIT, link::read(&mut stream)).await??;
+        let (opened, what) = match &opening {
             Opening::Launcher(node) => {
-                (self.to_launcher(&node, Caller::Step(owner)).await, "the step was not started")
+                (self.to_launcher(node, Caller::Step(owner)).await, "the step was not started")
             }
             Opening::ServerIfUsed if !self.is_used() => {
                 let unused = error(
@@ -222,6 +226,9 @@ impl Gateway {
             )
         };
         link::write(&mut stream, &opened.as_ref().map(drop).map_err(failed) as &Result<(), ApiError>).await?;
+        if let Opening::Launcher(_) = opening {
+            return Ok(relay_step(stream, opened?).await?);
+        }
         tokio::io::copy_bidirectional_with_sizes(&mut stream, &mut opened?, 64 << 10, 64 << 10).await?;
         Ok(())
     }
@@ -268,5 +275,35 @@ impl Gateway {
             }
             None => Ok(self.remember(node)?),
         }
+    }
+}
+
+/// Passes a step's frames on in both directions. The launcher is told when the command hangs up, which it could not tell from the
+/// end of a daemon otherwise.
+async fn relay_step(command: Stream, launcher: Stream) -> io::Result<()> {
+    let ((mut from_command, mut to_command), (from_launcher, mut to_launcher)) =
+        (tokio::io::split(command), tokio::io::split(launcher));
+    let requests = async {
+        link::write(&mut to_launcher, &link::read::<StepCall>(&mut from_command).await?).await?;
+        while let Ok(frame @ FromCommand::Frame(_)) = link::read(&mut from_command).await {
+            link::write(&mut to_launcher, &frame).await?;
+        }
+        link::write(&mut to_launcher, &FromCommand::Ended).await?;
+        to_launcher.shutdown().await
+    };
+    let answers = async {
+        let mut from_launcher = BufReader::with_capacity(64 << 10, from_launcher);
+        let _ = tokio::io::copy_buf(&mut from_launcher, &mut to_command).await;
+        // The launcher closes first. Unread output would reset a TCP connection, and take the last frame with it.
+        tokio::io::copy_buf(&mut from_launcher, &mut tokio::io::sink()).await
+    };
+    let mut answers = std::pin::pin!(answers);
+    tokio::select! {
+        ended = &mut answers => ended.map(drop),
+        sent = requests => match sent {
+            Ok(()) => answers.await.map(drop),
+            // The launcher may have hung up after its last words.
+            Err(error) => timeout(ANSWER_LIMIT, answers).await.map_or(Err(error), |ended| ended.map(drop)),
+        },
     }
 }

@@ -23,7 +23,7 @@ mod store;
 pub use evacuation::{Hold, Runs};
 pub use gateway::Gateway;
 pub use gpus::{GpuWatch, NodeGpus};
-pub use launcher::{make_cpu_group, scratch_prefix};
+pub use launcher::{enter_scope, make_cpu_group, scratch_prefix};
 pub use link::{Arrival, Claim, Departure, Listed, NO_OTHER_NODE, Pool, Processes, Table};
 pub use link::{CpuQuota, Followed, Offer, Owner, Pulse, Stream, read as read_frame, write as write_frame};
 

@@ -2,10 +2,13 @@
 //! Nothing is changed.
 
 use crate::cluster::members::DOUBLED;
+use crate::guests::quota::{missing_controllers, parent_groups};
 use crate::{Daemon, State};
 use api::DoctorCheck;
+use linux::control_groups::Limits;
 use setup::doctor::{self, check};
 use std::net::{IpAddr, SocketAddr};
+use std::path::PathBuf;
 
 /// Runs all checks.
 pub fn examine(daemon: &Daemon) -> Vec<DoctorCheck> {
@@ -18,6 +21,7 @@ pub fn examine(daemon: &Daemon) -> Vec<DoctorCheck> {
     checks.extend(daemon.lock().members.trouble_checks());
     checks.push(children(daemon));
     checks.push(guests(daemon));
+    checks.push(limits_of_jobs(daemon));
     checks.extend(super::shared_folders::examine(&daemon.config.shared));
     checks.push(speed(daemon));
     checks
@@ -100,6 +104,30 @@ fn guests(daemon: &Daemon) -> DoctorCheck {
     match daemon.lock().guests.misplaced() {
         None => check("place of guests", "ok", "as the settings want it", ""),
         Some(why) => check("place of guests", "degraded", why, "see `guests_yield` and `guest_group`"),
+    }
+}
+
+fn limits_of_jobs(daemon: &Daemon) -> DoctorCheck {
+    const NAME: &str = "limits of jobs";
+    let missing = missing_controllers();
+    if !missing.is_empty() {
+        let found =
+            format!("not enforced, as control groups have no controller for {}", missing.join(" and "));
+        let next = "remove `cgroup_disable` from the kernel's command line; a container needs these controllers delegated";
+        return check(NAME, "degraded", found, next);
+    }
+    let parents = parent_groups(daemon.config.guest_group.as_ref());
+    let is_missed = |group: &&PathBuf| {
+        let is_of_version_2 = group.join("cgroup.controllers").exists();
+        let has_limits = Limits::of(group) != Ok(Limits::default());
+        is_of_version_2 && has_limits && !parents.iter().any(|parent| parent.starts_with(group))
+    };
+    match daemon.config.guest_group.as_ref().filter(is_missed) {
+        None => check(NAME, "ok", "CPU time and memory", ""),
+        Some(group) => {
+            let found = format!("those of {} do not hold for the queue's jobs", group.display());
+            check(NAME, "degraded", found, "with systemd, set those with `systemctl set-property migd.slice`")
+        }
     }
 }
 

@@ -15,22 +15,17 @@
 
 use super::quota::{Quotas, enter, limited_top};
 use crate::Daemon;
+use machine::scopes::Scope;
 use parking_lot::Mutex;
 use std::path::{Path, PathBuf};
-use std::process::{Command, Stdio};
 use std::sync::{Arc, OnceLock};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 use std::{fs, io};
 use tokio::task::JoinHandle;
 
 const GROUP: &str = "migd-guests";
 /// The pause between two checks.
 const EVERY: Duration = Duration::from_secs(15);
-/// The folder that exists where systemd runs the machine (sd_booted(3)).
-const SYSTEMD: &str = "/run/systemd/system";
-const SLICE: &str = "system.slice";
-/// How long systemd may take to make the scope.
-const SCOPE_LIMIT: Duration = Duration::from_secs(3);
 
 /// The mechanism by which guests of this node run after its other processes.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -60,8 +55,8 @@ impl Way {
             if read(&usual, "cpu.max").split_whitespace().next().is_some_and(|quota| quota != "max") {
                 return Err(io::Error::other("the control group of guests has a quota of CPU time"));
             }
-            if Path::new(SYSTEMD).is_dir() {
-                return Ok(Way::Scope { behind: root.join(SLICE).join(format!("{GROUP}.scope")), usual });
+            if let Some(behind) = Scope::YIELDING.folder() {
+                return Ok(Way::Scope { behind, usual });
             }
             fs::write(root.join("cgroup.subtree_control"), "+cpu")?;
             return Way::group(root.join(GROUP), usual);
@@ -136,41 +131,12 @@ fn enter_scope(group: &Path, pids: &[i32]) -> io::Result<()> {
     if pids.is_empty() {
         return Ok(());
     }
-    if !group.is_dir() {
-        let made = Command::new("busctl").args(scope_call(pids)).stdin(Stdio::null()).output()?;
-        if !made.status.success() {
-            let why = String::from_utf8_lossy(&made.stderr).trim().to_string();
-            return Err(io::Error::other(format!("systemd makes no scope for guests: {why}")));
-        }
-        let until = Instant::now() + SCOPE_LIMIT;
-        while !group.is_dir() && Instant::now() < until {
-            std::thread::sleep(Duration::from_millis(20));
-        }
-    }
+    Scope::YIELDING.start(pids)?;
     enter(group, pids)?;
     match is_behind(group) {
         true => Ok(()),
         false => Err(io::Error::other(format!("{} has a greater weight than the least", group.display()))),
     }
-}
-
-/// The arguments of busctl(1) that ask systemd for a scope with these processes. The scope's contents are ours
-/// (`Delegate`), so that later guests can enter by themselves. Weight 0 is `idle` (systemd.resource-control(5)).
-fn scope_call(pids: &[i32]) -> Vec<String> {
-    const MANAGER: [&str; 6] = [
-        "--timeout=2",
-        "call",
-        "org.freedesktop.systemd1",
-        "/org/freedesktop/systemd1",
-        "org.freedesktop.systemd1.Manager",
-        "StartTransientUnit",
-    ];
-    let (scope, count) = (format!("{GROUP}.scope"), pids.len().to_string());
-    let unit = ["ssa(sv)a(sa(sv))", &scope, "fail", "5"];
-    let properties = ["Slice", "s", SLICE, "Delegate", "b", "true", "CPUWeight", "t", "0"];
-    let collected = ["CollectMode", "s", "inactive-or-failed", "PIDs", "au", &count];
-    let words = MANAGER.iter().chain(&unit).chain(&properties).chain(&collected).map(|word| word.to_string());
-    words.chain(pids.iter().map(i32::to_string)).chain(["0".to_string()]).collect()
 }
 
 /// Makes a control group, unless it exists.
@@ -266,14 +232,6 @@ mod tests {
             assert!(enter(&group, &[1]).is_err(), "a limit that cannot hold is no success");
         }
         assert!(!folder.path().join("new").exists());
-    }
-
-    #[test]
-    fn systemd_is_asked_for_a_scope_with_all_guests() {
-        let call = scope_call(&[17, 18]).join(" ");
-        let wanted = "StartTransientUnit ssa(sv)a(sa(sv)) migd-guests.scope fail 5 Slice s system.slice \
-                      Delegate b true CPUWeight t 0 CollectMode s inactive-or-failed PIDs au 2 17 18 0";
-        assert!(call.ends_with(wanted), "{call}");
     }
 
     #[test]

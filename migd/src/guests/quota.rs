@@ -3,6 +3,7 @@
 //! The groups lie beside those of the launcher's jobs. A guest stays in its group when the daemon restarts.
 
 use checkpoint::inspect::tree;
+use machine::scopes::Scope;
 use setup::config::Config;
 use std::collections::HashSet;
 use std::path::{Path, PathBuf};
@@ -66,6 +67,9 @@ impl Quotas {
             if outside.is_empty() {
                 return Ok(());
             }
+            if Scope::JOBS.folder().is_some_and(|scope| group.starts_with(&scope) && !scope.is_dir()) {
+                queue::enter_scope(&outside)?;
+            }
             queue::make_cpu_group(&group, job.quota.cpus)?;
             self.guest_group.iter().chain([&group]).try_for_each(|group| enter(group, &outside))?;
         }
@@ -119,7 +123,8 @@ pub fn enter(group: &Path, pids: &[i32]) -> io::Result<()> {
     Ok(())
 }
 
-/// The control groups below which the queue makes its own, one in each hierarchy. Jobs have the limits that guests have.
+/// The control groups below which the queue makes its own, one in each hierarchy. In version 1, jobs have the limits that
+/// guests have.
 pub fn parent_groups(guest_group: Option<&PathBuf>) -> Vec<PathBuf> {
     let of_version_1 = |controller| {
         let chosen = guest_group
@@ -132,6 +137,19 @@ pub fn parent_groups(guest_group: Option<&PathBuf>) -> Vec<PathBuf> {
     groups.dedup();
     // In version 2, a group that has processes cannot have limits below it.
     let beside = guest_group.and_then(|group| group.parent()).map(PathBuf::from);
-    groups.extend(groups.is_empty().then(|| beside.or_else(|| machine::group_root(""))).flatten());
+    if groups.is_empty() {
+        groups.extend(Scope::JOBS.folder().or(beside).or_else(|| machine::group_root("")));
+    }
     groups
+}
+
+/// The controllers that the limits of the queue's jobs need, and that this node's control groups lack.
+pub fn missing_controllers() -> Vec<&'static str> {
+    let listed =
+        machine::group_root("").and_then(|root| fs::read_to_string(root.join("cgroup.controllers")).ok());
+    let is_there = |name: &str| {
+        machine::group_root(name).is_some()
+            || listed.as_ref().is_some_and(|all| all.split_whitespace().any(|one| one == name))
+    };
+    ["cpu", "memory"].into_iter().filter(|name| !is_there(name)).collect()
 }

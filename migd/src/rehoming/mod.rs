@@ -39,6 +39,10 @@ use api::{ApiError, Blocker, ErrorKind, NodeInfo, Response, error};
 use checkpoint::inspect::tree;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use tokio::task::JoinSet;
+
+/// How many jobs of `mosrun` change their homes at a time.
+const AT_ONCE: usize = 16;
 
 /// Carries out `mosctl rehome`.
 pub async fn rehome(
@@ -57,14 +61,16 @@ pub async fn rehome(
         pids.into_iter().filter_map(|pid| Some(jobs.job_of(pid)?.number)).collect()
     };
     let destination = names::destination(&daemon.lock(), to)?;
-    let mut moved = Vec::new();
+    let (mut moved, mut chosen) = (Vec::new(), Vec::new());
     for number in numbers {
         let nodes = match &destination {
             Destination::Node(name) if *name == daemon.config.name => continue,
             Destination::Node(name) => vec![name.clone()],
-            Destination::Best | Destination::Balance => candidates(&daemon.lock(), &moved),
+            Destination::Best | Destination::Balance => candidates(&daemon.lock(), &chosen),
         };
-        moved.push(detached::leave(daemon, number, nodes).await?);
+        let job = detached::leave(daemon, number, nodes).await?;
+        chosen.push(job.home.clone());
+        moved.push(job);
     }
     Ok(Response::Rehomed { moved, staying: Vec::new() })
 }
@@ -97,31 +103,49 @@ async fn give_all_away(daemon: Arc<Daemon>) -> (Vec<NewHome>, Vec<(String, Strin
     static ONE_AT_A_TIME: tokio::sync::Mutex<()> = tokio::sync::Mutex::const_new(());
     let (_turn, daemon) = (ONE_AT_A_TIME.lock().await, &daemon);
     load_gossip::refresh(daemon).await;
-    let (mut moved, mut lost, mut refused) = (Vec::new(), Vec::new(), BTreeMap::new());
     let kept = floating::await_release(daemon).await.into_iter();
-    lost.extend(
-        kept.map(|ip| (format!("the address {ip} of a route"), "no other node takes it".to_string())),
-    );
-    // Users may start further jobs meanwhile.
-    let mut tried = BTreeSet::new();
-    while let Some((number, label)) =
-        living_jobs(daemon).into_iter().find(|(number, _)| tried.insert(*number))
-    {
-        let nodes = candidates(&daemon.lock(), &moved);
-        match detached::leave(daemon, number, nodes).await {
-            Ok(job) => moved.push(job),
-            Err(error) if error.kind == ErrorKind::NodeDown => {
-                lost.push((format!("job {label}"), format!("it has left, and may not run: {}", error.why)))
-            }
-            Err(error) => drop(refused.insert(number, error.why)),
-        }
-    }
-    let (queued, staying) = queued::evacuate(daemon).await;
+    let kept = kept.map(|ip| (format!("the address {ip} of a route"), "no other node takes it".to_string()));
+    let (detached, (queued, staying)) = tokio::join!(give_detached_away(daemon), queued::evacuate(daemon));
+    let Departures { mut moved, lost, refused } = detached;
     moved.extend(queued);
     let reason = |number| refused.get(&number).map_or("it has just begun", String::as_str).to_string();
     let jobs =
         living_jobs(daemon).into_iter().map(|(number, label)| (format!("job {label}"), reason(number)));
-    (moved, jobs.chain(lost).chain(staying).collect())
+    (moved, jobs.chain(kept).chain(lost).chain(staying).collect())
+}
+
+/// What has become of the jobs that were to leave.
+#[derive(Default)]
+struct Departures {
+    moved: Vec<NewHome>,
+    /// Those that have left and may not run, with the reasons.
+    lost: Vec<(String, String)>,
+    /// The reasons why others stay, by their numbers.
+    refused: BTreeMap<u64, String>,
+}
+
+/// Gives the jobs of `mosrun` other homes. They leave side by side, because a shutdown gives all of them only some seconds.
+async fn give_detached_away(daemon: &Arc<Daemon>) -> Departures {
+    let (mut departures, mut under_way) = (Departures::default(), JoinSet::new());
+    let (mut tried, mut chosen) = (BTreeSet::new(), Vec::new());
+    loop {
+        // Users may start further jobs meanwhile.
+        let fresh = living_jobs(daemon).into_iter().filter(|(number, _)| tried.insert(*number));
+        for (number, label) in fresh.take(AT_ONCE - under_way.len()) {
+            let (nodes, daemon) = (candidates(&daemon.lock(), &chosen), Arc::clone(daemon));
+            chosen.extend(nodes.first().cloned());
+            under_way.spawn(async move { (number, label, detached::leave(&daemon, number, nodes).await) });
+        }
+        match under_way.join_next().await {
+            None => return departures,
+            Some(Ok((.., Ok(job)))) => departures.moved.push(job),
+            Some(Ok((_, label, Err(error)))) if error.kind == ErrorKind::NodeDown => departures
+                .lost
+                .push((format!("job {label}"), format!("it has left, and may not run: {}", error.why))),
+            Some(Ok((number, _, Err(error)))) => drop(departures.refused.insert(number, error.why)),
+            Some(Err(error)) => tracing::error!(%error, "a change of home has broken off"),
+        }
+    }
 }
 
 /// The labels of this home's jobs that have a process, by their numbers. Those of the queue are the launcher's.
@@ -137,10 +161,10 @@ fn living_jobs(daemon: &Daemon) -> BTreeMap<u64, String> {
         .collect()
 }
 
-/// The other nodes that are up, the least loaded first. No load shows the jobs yet that have just `moved`.
-fn candidates(state: &State, moved: &[NewHome]) -> Vec<String> {
+/// The other nodes that are up, the least loaded first. `chosen` names a node once for each job that its load does not show yet.
+fn candidates(state: &State, chosen: &[String]) -> Vec<String> {
     let load = |node: &NodeInfo| {
-        let arrived = moved.iter().filter(|job| job.home == node.name).count();
+        let arrived = chosen.iter().filter(|name| **name == node.name).count();
         node.load + arrived as f64 / node.cpus.max(0.01)
     };
     let mut nodes = state.nodes();

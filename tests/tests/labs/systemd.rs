@@ -12,8 +12,11 @@ struct Counter {
 
 impl Counter {
     fn submit(bed: &Bed, node: &str) -> Counter {
+        Counter::submit_by(bed, node, "mosq submit -o count-%j python3 /mnt/count.py")
+    }
+
+    fn submit_by(bed: &Bed, node: &str, submit: &str) -> Counter {
         bed.put("count.py", &source().join("tests/programs/systemd/count.py"));
-        let submit = "mosq submit -o count-%j python3 /mnt/count.py";
         let job = bed.sh_as("alice", node, submit).ok().trim().to_string();
         let start = bed.until(node, &format!("grep -m 1 -o '^[0-9a-f]* ' /data/count-{job}")).trim().into();
         Counter { job, start }
@@ -88,6 +91,57 @@ fn a_job_of_two_nodes_starts_again_after_a_reboot_of_one() {
     bed.until("node1", "[ $(wc -l </data/ranks) = 4 ]");
     bed.sh_as("alice", "node1", &format!("touch enough && mosq wait {job}")).ok();
     assert_has(&bed.sh("node1", "journalctl -u migd -p warning").ok(), "a job is requeued");
+}
+
+#[test]
+fn a_job_of_two_nodes_goes_on_through_an_upgrade_of_both() {
+    let bed = bed!();
+    let submit = "mosq submit -N 2 -o count-%j mosq run -n 1 --on node2 python3 /mnt/count.py";
+    let counter = Counter::submit_by(&bed, "node1", submit);
+    for node in NODES {
+        bed.sh(node, "dpkg -i /mnt/migd.deb").ok();
+        counter.await_progress(&bed, node);
+    }
+    counter.finish(&bed, "node1");
+}
+
+#[test]
+fn jobs_lie_in_a_scope_and_keep_their_limits_when_systemd_reloads() {
+    let bed = bed!();
+    bed.sh_as("alice", "node1", "mosq submit --on node1 -c 1 -m 100M sleep infinity").ok();
+    let pid = bed.until("node1", "pgrep -u alice -x sleep");
+    let script =
+        "systemctl set-property migd.slice MemoryMax=1G && systemctl restart migd && systemctl daemon-reload";
+    bed.sh("node1", script).ok();
+    assert_eq!(bed.sh("node1", &format!("systemctl whoami {pid}")).ok(), "migd-jobs.scope\n");
+    let doctor = bed.sh("node1", "mosctl doctor | grep 'limits of jobs'").ok();
+    if bed.sh("node1", "grep -w memory /sys/fs/cgroup/cgroup.controllers").status != 0 {
+        return assert_has(&doctor, "no controller for");
+    }
+    assert_has(&doctor, "ok");
+    let limits = format!(
+        "cd /sys/fs/cgroup$(cut -d : -f 3 /proc/{}/cgroup) && cat cpu.max memory.high /sys/fs/cgroup/migd.slice/memory.max",
+        pid.trim()
+    );
+    assert_eq!(bed.sh("node1", &limits).ok(), format!("100000 100000\n{}\n{}\n", 1124 << 20, 1 << 30));
+}
+
+#[test]
+fn a_job_that_cannot_leave_ends_before_the_shared_folder_is_unmounted_and_starts_again() {
+    let bed = bed!();
+    bed.sh_as("alice", "node1", "mosq submit --on node2 sh -c 'echo >>starts; exec sleep infinity'").ok();
+    bed.until("node1", "[ -s /data/starts ]");
+    bed.reboot("node2");
+    bed.until("node1", "[ $(wc -l </data/starts) = 2 ]");
+    let journal = bed.sh("node2", "journalctl --boot=-1 -o cat _PID=1").ok();
+    let place = |words| journal.find(words).unwrap_or_else(|| panic!("{words:?} is not in: {journal}"));
+    let order = [
+        "Stopped migd.service",
+        "Stopping migd-jobs.scope",
+        "Stopped migd-jobs.scope",
+        "Stopped target remote-fs",
+    ];
+    assert!(order.map(place).is_sorted() && !journal.contains("Failed unmounting data"), "{journal}");
 }
 
 #[test]

@@ -5,6 +5,7 @@
 use checkpoint::deputy::WITNESS_NAME;
 use checkpoint::inspect::tree;
 use linux::control_groups::{Limits, limited_folders};
+use machine::scopes::Scope;
 use nix::sys::statfs::{TMPFS_MAGIC, statfs};
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
@@ -23,7 +24,7 @@ pub struct NodeGroups {
 fn own_limits(pid: i32, node: &NodeGroups) -> Result<Vec<(PathBuf, Limits)>, String> {
     let mut found = Vec::new();
     for (folder, limits) in limited_folders(pid) {
-        if node.guests.as_ref().is_some_and(|guests| guests.starts_with(&folder)) {
+        if node.guests.iter().chain(&Scope::JOBS.folder()).any(|ours| ours.starts_with(&folder)) {
             continue;
         }
         if folder.iter().any(|name| *name == *node.queue) {

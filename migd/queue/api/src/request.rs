@@ -13,7 +13,7 @@ pub enum Opening {
     Server,
     /// The same, for a viewer. It gets an error of the kind `Usage` if the cluster has never used the queue.
     ServerIfUsed,
-    /// A [`crate::step::Step`] follows, for the launcher of this node.
+    /// A [`crate::step::StepCall`] follows, for the launcher of this node.
     Launcher(String),
 }
 

@@ -5,6 +5,7 @@
 //! reads what they use, and asks for more.
 
 use linux::control_groups::devices::{CharDevice, DeviceFilter, FilterError};
+use machine::scopes::Scope;
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeSet;
 use std::fs::{self, File};
@@ -59,6 +60,13 @@ async fn empty(folder: &Path) {
 /// The number behind a word at the beginning of a line.
 fn figure(text: &str, name: &str) -> Option<u64> {
     text.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' ')?.parse().ok())
+}
+
+/// Puts processes into systemd's scope for jobs. They get a group of their own there: one that has processes can have no limits below it.
+pub fn enter_scope(pids: &[i32]) -> io::Result<()> {
+    let group = Scope::JOBS.start(pids)?.join("launcher");
+    fs::create_dir_all(&group)?;
+    pids.iter().try_for_each(|pid| fs::write(group.join("cgroup.procs"), pid.to_string()))
 }
 
 /// Makes a group below which others can have limits.

@@ -6,6 +6,7 @@
 //! |---|---|
 //! | this one | its connections, and the list of runs |
 //! | `run`, `steps` | one run, and the ranks that are started within it |
+//! | `step_link` | the connection to the command of those ranks |
 //! | `program`, `place` | the start of a run's first process, and what it shares with those ranks |
 //! | `homes` | runs that leave for another home, or come from one |
 //! | `copy`, `health`, `checkpoints` | a run that is the copy of a service: its lease, its checks, and its checkpoints |
@@ -25,12 +26,13 @@ mod place;
 mod program;
 mod run;
 mod spawn;
+mod step_link;
 mod steps;
 mod tree;
 
 pub(crate) use files::Scratch;
 pub use files::scratch_prefix;
-pub use group::make_cpu_group;
+pub use group::{enter_scope, make_cpu_group};
 
 pub use spawn::gate;
 
@@ -44,7 +46,7 @@ use copy::{Copy, Leases};
 use files::Images;
 use group::Groups;
 use queue_api::services::ProxyState;
-use queue_api::step::{FromRanks, Step};
+use queue_api::step::{FromLauncher, Step, StepCall};
 use run::Run;
 use std::cell::{Cell, Ref, RefCell};
 use std::collections::{BTreeMap, HashMap};
@@ -52,6 +54,7 @@ use std::io;
 use std::path::PathBuf;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
+use step_link::{StepLink, StepLinks};
 use tokio::net::{UnixListener, UnixStream};
 use tokio::sync::{Notify, mpsc, oneshot};
 use tokio::task::spawn_local;
@@ -79,6 +82,9 @@ pub struct Arguments {
     /// The control group for runs, in each hierarchy.
     #[arg(long, required = true)]
     group: Vec<PathBuf>,
+    /// These lie in the scope that systemd makes for jobs, which the launcher enters.
+    #[arg(long)]
+    in_scope: bool,
     /// See the settings.
     #[arg(long)]
     node_timeout_ms: u64,
@@ -90,7 +96,7 @@ pub struct Arguments {
 /// What a run's task is told.
 enum Message {
     Order(RunOrder),
-    Step(Box<Step>, UnixStream),
+    Step(Box<Step>, StepLink),
     /// See [`Caller::Leave`].
     Leave(Vec<String>, UnixStream),
     Arrive(Arrival, UnixStream),
@@ -130,6 +136,7 @@ struct Launcher {
     assured: Cell<Instant>,
     accounts: RefCell<HashMap<(u32, String), Instant>>,
     leases: Leases,
+    step_links: StepLinks,
     /// What the daemon has told of its proxy.
     proxy: RefCell<ProxyState>,
 }
@@ -146,6 +153,9 @@ pub fn main(arguments: Arguments) -> anyhow::Result<()> {
         // A purge of the package ends what is left in them.
         let groups = arguments.group.iter().map(|group| format!("{}\n", group.display()));
         std::fs::write(arguments.socket.with_extension("groups"), String::from_iter(groups))?;
+        if arguments.in_scope {
+            enter_scope(&[std::process::id() as i32])?;
+        }
         let launcher = Rc::new(Launcher {
             node: arguments.node,
             groups: Groups::open(arguments.group).await?,
@@ -163,6 +173,7 @@ pub fn main(arguments: Arguments) -> anyhow::Result<()> {
             assured: Cell::new(Instant::now()),
             accounts: RefCell::default(),
             leases: Leases::default(),
+            step_links: StepLinks::default(),
             proxy: RefCell::default(),
         });
         let _ = std::fs::remove_file(&arguments.socket);
@@ -210,7 +221,8 @@ impl Launcher {
             sleep(Duration::from_secs(1)).await;
             self.groups.tidy();
             let is_left = self.daemon.borrow().as_ref().is_none_or(|daemon| daemon.is_closed());
-            if second > 0 && self.runs.borrow().is_empty() && (is_left || self.is_outdated.get()) {
+            let is_idle = self.runs.borrow().is_empty() && self.step_links.is_empty();
+            if second > 0 && is_idle && (is_left || self.is_outdated.get()) {
                 return;
             }
         }
@@ -363,7 +375,15 @@ impl Launcher {
     }
 
     async fn serve_step(&self, owner: &Owner, mut stream: UnixStream) -> io::Result<()> {
-        let step: Step = link::read(&mut stream).await?;
+        let StepCall { token, step } = link::read(&mut stream).await?;
+        let key = (owner.uid, token);
+        if self.step_links.has(key) {
+            self.step_links.connect(key, stream);
+            return Ok(());
+        }
+        let Some(step) = step else { return link::write(&mut stream, &FromLauncher::None).await };
+        let link = self.step_links.add(key);
+        self.step_links.connect(key, stream);
         let is_meant = |slot: &&Slot| {
             let (placement, user) = (&slot.held.part.placement, &slot.held.part.placement.user);
             placement.number == step.number && slot.held.end.is_none() && owner.may_act_for(user.0, &user.1)
@@ -380,17 +400,16 @@ impl Launcher {
             }
         };
         match timeout(STEP_WAITS, found).await {
-            Ok(messages) => messages
-                .send(Message::Step(Box::new(step), stream))
-                .map_err(|_| io::ErrorKind::NotFound.into()),
-            Err(_) => {
-                link::write(
-                    &mut stream,
-                    &FromRanks::Refused(format!("no job {} of yours runs on {}", step.number, self.node)),
-                )
-                .await
-            }
+            // If the run ends first, the command connects again and is refused.
+            Ok(messages) => drop(messages.send(Message::Step(Box::new(step), link))),
+            Err(_) => link.refuse(format!("no job {} of yours runs on {}", step.number, self.node)).await,
         }
+        Ok(())
+    }
+
+    /// Whether a run has not ended yet.
+    fn is_running(&self, serial: Serial) -> bool {
+        self.runs.borrow().get(&serial).is_some_and(|slot| slot.held.end.is_none())
     }
 
     /// A report that is lost is made up for by the next hello.

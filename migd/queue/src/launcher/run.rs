@@ -191,8 +191,8 @@ impl Run {
                 Some(end) = child => Some(self.cause_of(&end).await),
                 Some(message) = next(&mut early, &mut messages) => match message {
                     Message::Order(order) => self.obey(order).await,
-                    Message::Step(step, stream) => {
-                        steps::start(&self.place, &self.part, &self.launcher, *step, stream);
+                    Message::Step(step, link) => {
+                        steps::start(&self.place, &self.part, &self.launcher, *step, link);
                         None
                     }
                     Message::Leave(refusers, daemon) => {

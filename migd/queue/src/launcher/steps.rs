@@ -3,16 +3,16 @@
 use super::Launcher;
 use super::place::{Place, own_variables, threads_variable};
 use super::spawn::{Child, Plan, Stream};
-use crate::link::{self, CpuQuota, Part};
+use super::step_link::StepLink;
+use crate::link::{CpuQuota, Part};
 use nix::fcntl::{FcntlArg, OFlag, fcntl};
 use queue_api::step::{FromRanks, Step, ToRanks};
-use queue_api::{Share, Text};
+use queue_api::{Program, Share, Text};
 use std::collections::BTreeMap;
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
 use std::rc::Rc;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::UnixStream;
 use tokio::net::unix::pipe::{Receiver, Sender};
 use tokio::sync::mpsc;
 use tokio::task::spawn_local;
@@ -134,7 +134,8 @@ async fn follow(
 }
 
 /// Starts the ranks of a step, and a task that serves them.
-pub fn start(place: &Rc<Place>, part: &Part, launcher: &Rc<Launcher>, step: Step, mut stream: UnixStream) {
+pub fn start(place: &Rc<Place>, part: &Part, launcher: &Rc<Launcher>, step: Step, link: StepLink) {
+    let serial = part.serial;
     let (place, launcher, placement) = (Rc::clone(place), Rc::clone(launcher), &part.placement);
     let is_ours = |(at, share): &(usize, &Share)| {
         share.node == step.node && (!placement.is_shared || *at == part.share)
@@ -175,21 +176,26 @@ pub fn start(place: &Rc<Place>, part: &Part, launcher: &Rc<Launcher>, step: Step
             }
         }
         let pids: Vec<i32> = ranks.values().map(|rank| rank.child.pid).collect();
+        let (to, outgoing) = mpsc::channel(PIECES);
         if let Err(why) = started {
-            let _ = link::write(&mut stream, &FromRanks::Refused(why)).await;
-            let _ = stream.shutdown().await;
+            let _ = to.try_send(FromRanks::Refused(why));
             place.steps.signal(&pids, libc::SIGKILL);
         }
-        let _ = serve(&place, ranks, stream).await;
+        // The command of a batch job's step ends with that job. Nothing else would end the ranks of one in the foreground.
+        let is_in_foreground = place.work.launch.program == Program::Allocation;
+        let is_awaited = || !is_in_foreground && launcher.is_running(serial);
+        link.serve(outgoing, attend(&place, ranks, &to), is_awaited).await;
         place.steps.signal(&pids, libc::SIGKILL);
     });
 }
 
-/// Serves ranks until the last has ended, or their command has.
-async fn serve(place: &Rc<Place>, ranks: BTreeMap<u32, Rank>, mut stream: UnixStream) -> io::Result<()> {
-    let ((to, mut outgoing), (mut reader, mut writer)) = (mpsc::channel(PIECES), stream.split());
-    let (mut inputs, mut terminals, mut pids, mut running) =
-        (BTreeMap::new(), Vec::new(), Vec::new(), ranks.len());
+/// Starts the tasks that carry the ranks' streams. Returns the handler of their command's messages.
+fn attend(
+    place: &Rc<Place>,
+    ranks: BTreeMap<u32, Rank>,
+    to: &mpsc::Sender<FromRanks>,
+) -> impl FnMut(ToRanks) {
+    let (mut inputs, mut terminals, mut pids) = (BTreeMap::new(), Vec::new(), Vec::new());
     for (number, Rank { child, mut input, output, errors }) in ranks {
         let ((pieces, mut to_write), taken) = (mpsc::channel::<Text>(1), to.clone());
         terminals.extend(errors.is_none().then(|| input.as_fd().try_clone_to_owned().ok()).flatten());
@@ -204,28 +210,12 @@ async fn serve(place: &Rc<Place>, ranks: BTreeMap<u32, Rank>, mut stream: UnixSt
             }
         });
     }
-    let receiving = async {
-        loop {
-            match link::read(&mut reader).await? {
-                ToRanks::Input(number, piece) => drop(inputs.get(&number).map(|input| input.try_send(piece))),
-                ToRanks::InputEnds(number) => drop(inputs.remove(&number)),
-                ToRanks::Signal(signal) => place.steps.signal(&pids, signal),
-                ToRanks::Resize(rows, columns) => {
-                    terminals.iter().for_each(|terminal| resize(terminal, (rows, columns)))
-                }
-            }
+    move |message| match message {
+        ToRanks::Input(number, piece) => drop(inputs.get(&number).map(|input| input.try_send(piece))),
+        ToRanks::InputEnds(number) => drop(inputs.remove(&number)),
+        ToRanks::Signal(signal) => place.steps.signal(&pids, signal),
+        ToRanks::Resize(rows, columns) => {
+            terminals.iter().for_each(|terminal| resize(terminal, (rows, columns)))
         }
-    };
-    let sending = async {
-        while running > 0
-            && let Some(frame) = outgoing.recv().await
-        {
-            running -= usize::from(matches!(frame, FromRanks::Ended(..)));
-            link::write(&mut writer, &frame).await?;
-        }
-        // The command closes first. Otherwise its last input would reset the connection, and take these frames with it.
-        writer.shutdown().await?;
-        std::future::pending().await
-    };
-    tokio::select! { ended = receiving => ended, ended = sending => ended }
+    }
 }

@@ -14,6 +14,7 @@ mod events;
 mod gpus;
 mod layout;
 mod ledger;
+mod link;
 mod local;
 pub mod own_pid;
 mod remote;

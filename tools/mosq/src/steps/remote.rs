@@ -1,26 +1,13 @@
-//! Ranks that a launcher starts, and the connection that carries their streams.
+//! Ranks that a launcher starts, and their streams.
 
 use super::events::Event;
+use super::link::{Link, Route};
 use super::streams::{Feed, Sink};
-use parking_lot::Mutex;
 use queue_api::step::{FromRanks, Step, ToRanks};
-use queue_api::{Exit, Text, frame};
+use queue_api::{Exit, Text};
 use std::collections::BTreeMap;
-use std::io::{self, BufReader, Write};
-use std::os::unix::net::UnixStream;
-use std::sync::Arc;
+use std::io::{self, Write};
 use std::sync::mpsc::{self, Receiver, Sender};
-
-/// The sending half of a connection to a launcher.
-#[derive(Clone)]
-pub struct Link(Arc<Mutex<UnixStream>>);
-
-impl Link {
-    /// Sends a message. If the connection has broken, its reader reports that.
-    pub fn send(&self, message: &ToRanks) {
-        let _ = frame::write(&*self.0.lock(), message);
-    }
-}
 
 struct Input {
     link: Link,
@@ -39,7 +26,7 @@ impl Input {
 impl Write for Input {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         self.await_taken()?;
-        self.link.send(&ToRanks::Input(self.rank, Text(bytes.into())));
+        self.link.send(ToRanks::Input(self.rank, Text(bytes.into())));
         self.is_in_flight = true;
         Ok(bytes.len())
     }
@@ -54,32 +41,26 @@ impl Drop for Input {
     fn drop(&mut self) {
         let (link, end) = (self.link.clone(), ToRanks::InputEnds(self.rank));
         if !self.is_in_flight {
-            return link.send(&end);
+            return link.send(end);
         }
         let taken = std::mem::replace(&mut self.taken, mpsc::channel().1);
-        std::thread::spawn(move || taken.recv().map(|()| link.send(&end)));
+        std::thread::spawn(move || taken.recv().map(|()| link.send(end)));
     }
 }
 
-/// Starts the ranks of a step through a launcher's connection. `sinks` and the returned feeds are in the order of its ranks.
-pub fn start(
-    stream: UnixStream,
-    step: &Step,
-    sinks: Vec<[Sink; 2]>,
-    events: Sender<Event>,
-) -> io::Result<(Link, Vec<Feed>)> {
-    frame::write(&stream, step)?;
-    let link = Link(Arc::new(stream.try_clone()?.into()));
+/// Starts the ranks of a step through a launcher. `sinks` and the returned feeds are in the order of its ranks.
+pub fn start(route: Route, step: &Step, sinks: Vec<[Sink; 2]>, events: Sender<Event>) -> (Link, Vec<Feed>) {
+    let (link, mut incoming) = Link::new(route, step.clone());
     let (mut running, mut feeds) = (BTreeMap::new(), Vec::<Feed>::new());
     for (&(rank, _), sinks) in step.ranks.iter().zip(sinks) {
         let (sender, taken) = mpsc::channel();
         running.insert(rank, (sinks, sender));
         feeds.push(Box::new(Input { link: link.clone(), rank, taken, is_in_flight: false }));
     }
-    let (node, mut reader) = (step.node.clone(), BufReader::new(stream));
+    let node = step.node.clone();
     std::thread::spawn(move || {
         let (status, why) = loop {
-            match frame::read(&mut reader) {
+            match incoming.next() {
                 Ok(FromRanks::Output(rank, bytes)) => {
                     running.get_mut(&rank).into_iter().for_each(|it| it.0[0].take(&bytes.0))
                 }
@@ -94,11 +75,11 @@ pub fn start(
                     }
                 }
                 Ok(FromRanks::Refused(why)) => break (1, why),
-                Err(_) => break (api::LOST, "the connection to its ranks has ended".into()),
+                Err(why) => break (api::LOST, why),
             }
         };
         let ranks = running.into_keys().collect();
         let _ = events.send(Event::Failed(ranks, Exit::Code(status), format!("{node}: {why}")));
     });
-    Ok((link, feeds))
+    (link, feeds)
 }

@@ -2,8 +2,9 @@
 
 use super::events::{Event, Events};
 use super::layout::Part;
+use super::link::{Link, Route};
 use super::local::{self, Local};
-use super::remote::{self, Link};
+use super::remote;
 use super::streams::{self, Feed, Files, Outlet, Sink};
 use super::terminal::{self, Raw};
 use super::{Input, Plan, environment};
@@ -14,7 +15,7 @@ use nix::libc::{SIGINT, SIGKILL, SIGPIPE, SIGWINCH};
 use queue_api::pattern::{self, Values};
 use queue_api::step::{Step, ToRanks};
 use queue_api::variables::Inside;
-use queue_api::{Exit, Opening, Text};
+use queue_api::{Exit, Text};
 use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::{self, IsTerminal};
@@ -48,7 +49,6 @@ pub fn run(plan: &Plan, inside: &Inside, id: u32, parts: &[Part], events: &Event
     let starter = Starter { plan, inside, id, parts, events, count, has_terminal, input };
     let mut seats = starter.seats().map_err(failed)?;
     let (mut ranks, mut feeds) = (Ranks::default(), Vec::new());
-    // Children come last, so that none is left behind if a launcher cannot be reached.
     let (own, others): (Vec<_>, Vec<_>) =
         (0..parts.len()).partition(|place| inside.node.as_deref() == Some(starter.node(*place)));
     for place in others {
@@ -57,11 +57,7 @@ pub fn run(plan: &Plan, inside: &Inside, id: u32, parts: &[Part], events: &Event
         for (seats, has_terminal) in
             [(seats, true), (rest, false)].into_iter().filter(|(seats, _)| !seats.is_empty())
         {
-            let launcher =
-                if inside.placement.is_shared { starter.node(place) } else { &inside.placement.submit_node };
-            let stream =
-                queue_api::client::open(plan.socket.as_deref(), &Opening::Launcher(launcher.into()))?;
-            starter.remote(stream, place, seats, has_terminal, &mut ranks, &mut feeds).map_err(failed)?;
+            starter.remote(place, seats, has_terminal, &mut ranks, &mut feeds);
         }
     }
     let stdin = streams::own(io::stdin()).map_err(failed)?;
@@ -150,15 +146,20 @@ impl Starter<'_> {
 
     fn remote(
         &self,
-        stream: std::os::unix::net::UnixStream,
         place: usize,
         seats: Vec<Seat>,
         has_terminal: bool,
         ranks: &mut Ranks,
         feeds: &mut Vec<Feed>,
-    ) -> io::Result<()> {
+    ) {
+        let placement = &self.inside.placement;
+        let route = Route {
+            socket: self.plan.socket.clone(),
+            node: if placement.is_shared { self.node(place) } else { &placement.submit_node }.into(),
+            is_in_job: self.inside.node.is_some(),
+        };
         let step = Step {
-            number: self.inside.placement.number,
+            number: placement.number,
             node: self.node(place).into(),
             command: self.plan.command.clone(),
             folder: self.plan.draft.launch.folder.clone(),
@@ -169,7 +170,7 @@ impl Starter<'_> {
             terminal: has_terminal.then(terminal::size),
         };
         let (files, sinks): (Vec<_>, _) = seats.into_iter().map(|seat| (seat.file, seat.sinks)).unzip();
-        let (link, inputs) = remote::start(stream, &step, sinks, self.events.sender.clone())?;
+        let (link, inputs) = remote::start(route, &step, sinks, self.events.sender.clone());
         for (((rank, _), file), feed) in step.ranks.iter().zip(files).zip(inputs) {
             ranks.running.insert(*rank, (step.node.clone(), None));
             match file {
@@ -181,7 +182,6 @@ impl Starter<'_> {
             ranks.terminal = Raw::begin().map(|raw| (raw, link.clone()));
         }
         ranks.links.push(link);
-        Ok(())
     }
 
     fn local(&self, place: usize, seats: Vec<Seat>, ranks: &mut Ranks, feeds: &mut Vec<Feed>) {
@@ -230,7 +230,7 @@ impl Ranks {
             .values()
             .filter_map(|(_, local)| local.as_ref())
             .for_each(|it| it.signal(number, is_from_terminal));
-        self.links.iter().for_each(|link| link.send(&ToRanks::Signal(number)));
+        self.links.iter().for_each(|link| link.send(ToRanks::Signal(number)));
     }
 
     fn attend(mut self, plan: &Plan, events: &Events) -> Exit {
@@ -247,7 +247,7 @@ impl Ranks {
                 }
                 Some(Event::Signal { number: SIGWINCH, .. }) => {
                     let (rows, columns) = terminal::size();
-                    self.terminal.iter().for_each(|(_, link)| link.send(&ToRanks::Resize(rows, columns)));
+                    self.terminal.iter().for_each(|(_, link)| link.send(ToRanks::Resize(rows, columns)));
                     continue;
                 }
                 Some(Event::Signal { number, is_from_terminal }) => {

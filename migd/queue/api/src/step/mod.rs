@@ -1,8 +1,41 @@
-//! Starts ranks on a node of a task that runs. The connection carries their input and output, and they are killed at its end.
+//! Starts ranks on a node of a task that runs, and carries their input and output. They are killed when their command ends.
+//!
+//! A connection begins with a [`StepCall`]. Then the command sends [`FromCommand`], and the launcher [`FromLauncher`].
+
+mod conversation;
+
+pub use conversation::{Conversation, Numbered};
 
 use crate::{Exit, Text};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
+use std::time::Duration;
+
+/// How long a command in the foreground and its launcher wait for each other after their connection has broken.
+pub const RECONNECT_LIMIT: Duration = Duration::from_mins(1);
+/// The most messages that the launcher sends before the command has confirmed the first of them.
+pub const WINDOW: usize = 64;
+
+/// The first frame of each connection.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct StepCall {
+    /// A random number, by which the launcher recognizes the step on a later connection.
+    pub token: u128,
+    /// What to start if the token is new. It is left out once the launcher has answered, so that no step starts twice.
+    pub step: Option<Step>,
+}
+
+/// A further frame to the launcher.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub enum FromCommand {
+    /// From the command.
+    Frame(Numbered<ToRanks>),
+    /// From the command's daemon: the command has hung up.
+    Ended,
+}
+
+/// A frame to the command. `None`: the launcher does not know the step.
+pub type FromLauncher = Option<Numbered<FromRanks>>;
 
 /// The ranks of one step that one launcher starts.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
@@ -51,6 +84,6 @@ pub enum FromRanks {
     Output(u32, Text),
     /// Bytes from its standard error.
     Errors(u32, Text),
-    /// A rank has ended, and its output has been sent. The connection ends after the last one.
+    /// A rank has ended, and its output has been sent. The command hangs up after the last one.
     Ended(u32, Exit),
 }
