@@ -2,7 +2,7 @@
 //! undisturbed run. This command does it ten times each, as in the docs' table:
 //!
 //! ```sh
-//! PROGRAMS_MOVES=10 PROGRAMS_SEED=7 cargo test --release --test programs -- --nocapture --test-threads 2
+//! PROGRAMS_MOVES=10 PROGRAMS_SEED=7 tests/run -E 'binary(programs)' --no-capture
 //! ```
 
 use harness::{Case, Running, can_run, run, skip_this};

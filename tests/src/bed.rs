@@ -1,6 +1,7 @@
 //! The test bed: two stock Debian machines with systemd, logind and ssh, which have the real package and form a cluster.
 //!
-//! They are `node1` and `node2`, have the users `alice` and `bob`, and share the folder `/data`. `tests/bed/machines` runs them.
+//! They are `node1` and `node2`, have the users `alice` and `bob`, and share the folder `/data`. They are containers, unless
+//! `SYSTEST_BED` is `emulated`. The script of that name in `tests/bed` runs them.
 
 use crate::build::{binaries, package, source};
 use crate::lab::{Ran, unique_name, wait_for};
@@ -20,12 +21,16 @@ pub struct Bed {
     machines: Child,
 }
 
+fn kind() -> String {
+    crate::setting("SYSTEST_BED", "containers".into())
+}
+
 fn disk() -> PathBuf {
-    binaries().join("../programs/bed.disk")
+    binaries().join(format!("../programs/{}.disk", kind()))
 }
 
 fn machines(verb: &str, folder: &Path) -> Command {
-    let mut command = Command::new(source().join("tests/bed/machines"));
+    let mut command = Command::new(source().join("tests/bed").join(kind()));
     command.arg(verb).arg(folder);
     command
 }
@@ -43,20 +48,36 @@ impl Bed {
         needs.into_iter().find_map(|(is_met, why)| (!is_met).then_some(why))
     }
 
-    /// Boots the machines, installs the package, and joins them as the README says.
+    /// Boots the machines, and installs the package.
     #[track_caller]
-    pub fn up() -> Bed {
+    fn boot(data: Option<&Path>) -> Bed {
         let (package, folder) = (package(), binaries().join(format!("bed-{}", unique_name())));
         // The keys of a terminal must not reach the script.
-        let running = machines("run", &folder).arg(disk()).process_group(0).stdin(Stdio::piped()).spawn();
+        let running =
+            machines("run", &folder).arg(disk()).args(data).process_group(0).stdin(Stdio::piped()).spawn();
         let bed = Bed { folder, machines: running.expect("the script can be run") };
         for node in NODES {
             bed.until(node, "systemctl is-active multi-user.target");
         }
-        bed.put("migd.deb", package);
+        bed.put("migd.deb", &package);
         for node in NODES {
-            bed.sh(node, r#"dpkg -i /mnt/migd.deb && sed -i 's/^#shared = /shared = /' /etc/migd/migd.toml"#)
-                .ok();
+            bed.sh(node, "dpkg -i /mnt/migd.deb").ok();
+        }
+        bed
+    }
+
+    /// Containers that have the package and no cluster yet. Their `/data` is a copy of a disk that zstd has compressed.
+    #[track_caller]
+    pub fn with_data(disk: &Path) -> Bed {
+        Bed::boot(Some(disk))
+    }
+
+    /// Machines that are joined as the README says.
+    #[track_caller]
+    pub fn up() -> Bed {
+        let bed = Bed::boot(None);
+        for node in NODES {
+            bed.sh(node, "sed -i 's/^#shared = /shared = /' /etc/migd/migd.toml").ok();
         }
         let join = bed.sh("node1", "mosctl cluster init | grep -o 'mosctl cluster join .*'").ok();
         bed.sh("node2", &join).ok();

@@ -1,8 +1,7 @@
 //! The harness of the whole-system tests: labs and machines with systemd that clean up after themselves, terminals, and jobs that check
 //! themselves.
 //!
-//! A test that cannot run here (no root, no namespaces) reports that through [`skip`], and `.ci/run` counts it as
-//! skipped. It never passes silently.
+//! A test that cannot run here (no root, no namespaces) reports that through [`skip`]. It never passes silently.
 
 #![forbid(unsafe_code)]
 
@@ -65,16 +64,18 @@ macro_rules! still_lab {
     }};
 }
 
-/// A [`Bed`](bed::Bed), or the end of the test as skipped where there can be none.
+/// A [`Bed`](bed::Bed), or the end of the test as skipped where there can be none. An argument is for [`Bed::with_data`](bed::Bed::with_data).
 #[macro_export]
 macro_rules! bed {
-    () => {{
+    (@ $make:expr) => {{
         $crate::require_labs!();
         match $crate::bed::Bed::obstacle() {
             Some(why) => return $crate::skip(why),
-            None => $crate::bed::Bed::up(),
+            None => $make,
         }
     }};
+    () => { $crate::bed!(@ $crate::bed::Bed::up()) };
+    ($disk:expr) => { $crate::bed!(@ $crate::bed::Bed::with_data($disk)) };
 }
 
 /// Ends the test as skipped on a kernel before Linux 6.`minor`. `needed` names what the test needs of it.

@@ -31,12 +31,13 @@ pub fn run(pid: i32, work: impl FnOnce() -> Result<ExitCode, Failure>) -> Result
             let is_told = set_pdeathsig(Signal::SIGTERM).is_ok() && getppid() == parent;
             if is_told { work() } else { Ok(ExitCode::from(super::INTERRUPTED)) }
         }
-        Ok(Side::Parent(child)) => Ok(attend(child, pid)),
+        // The callers' descriptors are closed by then, so their owners must not be dropped.
+        Ok(Side::Parent(child)) => std::process::exit(attend(child, pid).into()),
     }
 }
 
-/// Passes signals on to the child until it has ended.
-fn attend(child: i32, pid: i32) -> ExitCode {
+/// Passes signals on to the child until it has ended. Returns the exit status.
+fn attend(child: i32, pid: i32) -> u8 {
     // This process does not use its inherited descriptors. To the child, they would look like those of another
     // process.
     let _ = close_range(3, u32::MAX);
@@ -55,7 +56,7 @@ fn attend(child: i32, pid: i32) -> ExitCode {
                 }
             }
             (Ok(Some(_)), _) => {}
-            (Err(_), _) => return ExitCode::from(super::FAILED),
+            (Err(_), _) => return super::FAILED,
         }
     };
     if libc::WIFSIGNALED(status) {
@@ -64,11 +65,11 @@ fn attend(child: i32, pid: i32) -> ExitCode {
             eprintln!(
                 "migckpt: process {pid} has ended; if the dump ended it, the image is whole: this program was killed later"
             );
-            return ExitCode::from(exit_status(status));
+            return exit_status(status);
         }
         let whole = tree::descendants(pid).into_iter().all(|one| recover(one).is_ok());
         let then = if whole { "it runs on" } else { "migckpt recover lets it go" };
         eprintln!("migckpt: process {pid} was not saved, as this program was killed; {then}");
     }
-    ExitCode::from(exit_status(status))
+    exit_status(status)
 }

@@ -123,6 +123,12 @@ pub fn build<R: Read>(
                 return brought
                     .map_or(Ok(()), |it| Ok(mounts::restrict(it.as_fd(), mount.attributes, false)?));
             };
+            // Runtimes make some files of /proc read-only, which not every kernel has.
+            let is_of_proc =
+                matches!(image.sources.get(index), Some(Source::Kernel { kind, .. }) if kind == "proc");
+            if is_of_proc && !mount.root.is_empty() && point.ends_with(&mount.root) && !point.try_exists()? {
+                return Ok(());
+            }
             let copy = match found.get(index) {
                 Some(Found::Mount(copy)) => copy.try_clone()?,
                 Some(_) => mounts::copy(

@@ -93,7 +93,9 @@ pub(super) fn is_late(file: &OpenFile) -> bool {
 }
 
 fn own_streams(no_input: bool) -> Result<[OwnedFd; 3], RestoreError> {
+    // A container may have no /dev/null. A pipe without a writer has nothing to read either.
     let null = open("/dev/null", OFlag::O_RDWR | OFlag::O_CLOEXEC, Mode::empty())
+        .or_else(|_| nix::unistd::pipe2(OFlag::O_CLOEXEC).map(|(reader, _)| reader))
         .map_err(|errno| RestoreError::file("opening /dev/null", errno))?;
     let (input, output, errors) = (std::io::stdin(), std::io::stdout(), std::io::stderr());
     // A closed stream becomes `/dev/null`: there is nothing to write to, and nothing to read from.

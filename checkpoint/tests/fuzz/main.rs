@@ -5,7 +5,7 @@
 //! seconds. For a long run (the same seed gives the same inputs):
 //!
 //! ```sh
-//! FUZZ_SECONDS=3600 FUZZ_SEED=7 cargo test --release --test fuzz -- --nocapture
+//! FUZZ_SECONDS=3600 FUZZ_SEED=7 tests/run -E 'binary(fuzz)' --no-capture
 //! ```
 
 #[path = "../common/mod.rs"]

@@ -73,24 +73,14 @@ pub fn migckpt() -> Command {
     Command::new(env!("CARGO_BIN_EXE_migckpt"))
 }
 
-/// The victim program; `cargo test` builds examples, but not when one test file is named.
+/// The victim program, an example that cargo builds with the tests of the whole workspace.
 pub fn victim() -> &'static Path {
     static PROGRAM: OnceLock<PathBuf> = OnceLock::new();
     PROGRAM.get_or_init(|| {
-        if let Some(built) = std::env::var_os(VICTIM) {
-            return built.into();
-        }
-        let profile = Path::new(env!("CARGO_BIN_EXE_migckpt")).parent().expect("target/PROFILE");
-        let mut cargo = Command::new(std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into()));
-        // Building the whole workspace gives the same features, so that nothing is built again after `cargo test
-        // --workspace`.
-        cargo.args(["build", "--quiet", "--offline", "--workspace", "--example", "victim"]);
-        if profile.ends_with("release") {
-            cargo.arg("--release");
-        }
-        let built = cargo.current_dir(env!("CARGO_MANIFEST_DIR")).status().expect("cargo can be run");
-        assert!(built.success(), "the victim cannot be built");
-        profile.join("examples/victim")
+        let beside = || Path::new(env!("CARGO_BIN_EXE_migckpt")).with_file_name("examples/victim");
+        let program = std::env::var_os(VICTIM).map_or_else(beside, PathBuf::from);
+        assert!(program.exists(), "the victim is not built: use tests/run");
+        program
     })
 }
 

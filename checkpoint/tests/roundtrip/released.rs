@@ -1,7 +1,7 @@
 //! Images and checkpoints of earlier releases must open in this one. `tests/released` has a folder for each release, made
 //! by the scripts there.
 
-use super::harness::{can_run, installed, migckpt, skip_this};
+use super::harness::{can_run, installed, migckpt};
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
@@ -43,10 +43,6 @@ fn restore(release: &Path, script: &str, unpacked: &Path, wanted: &str) {
     let done =
         command.arg(unpacked).arg(migckpt().get_program()).stdin(Stdio::null()).output().expect("runs");
     let (said, errors) = (String::from_utf8_lossy(&done.stdout), String::from_utf8_lossy(&done.stderr));
-    let lacks_registers = errors.contains("(AVX-512)") && !is_x86_feature_detected!("avx512f");
-    if lacks_registers || done.status.code() == Some(128 + libc::SIGILL) {
-        return skip_this(&format!("{} uses instructions that this CPU lacks", release.display()));
-    }
     assert!(done.status.success() && said.ends_with(wanted), "{release:?}: {said}{errors}");
 }
 

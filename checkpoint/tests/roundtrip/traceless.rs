@@ -3,7 +3,7 @@
 //! The test does a hundred dumps. To run it for longer:
 //!
 //! ```sh
-//! TRACELESS_ROUNDS=1000 cargo test --release --test roundtrip traceless
+//! TRACELESS_ROUNDS=1000 tests/run traceless
 //! ```
 
 use super::harness::{Case, migckpt};

@@ -1,5 +1,5 @@
-//! Records tests that cannot run on this machine. A skip is printed, and counted by `.ci/run`, so that no test passes
-//! silently.
+//! Records tests that cannot run on this machine. A skip fails `tests/run`, unless `tests/skips/allowed` expects its reason
+//! on this kind of machine.
 
 #![forbid(unsafe_code)]
 

@@ -2,7 +2,7 @@
 //! it is refused. If a test is gone, or the words have changed, this test fails.
 //!
 //! ```sh
-//! UPDATE_FEATURES=1 cargo test --release -p systest --test labs features::     # writes the table
+//! UPDATE_FEATURES=1 tests/run features::     # writes the table
 //! ```
 
 mod commands;

@@ -2,8 +2,8 @@
 //! programs would each be linked, and each would wait alone for its last test.
 //!
 //! ```sh
-//! cargo test --release -p systest                                # all
-//! cargo test --release -p systest owners:: -- --nocapture        # those of a module
+//! tests/run                                # all
+//! tests/run owners:: --no-capture        # those of a module
 //! ```
 
 #[macro_use]
@@ -23,6 +23,7 @@ mod recovery;
 mod services;
 mod sockets;
 mod steps;
+mod stored;
 mod systemd;
 mod tooling;
 mod workloads;

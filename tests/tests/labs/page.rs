@@ -1,7 +1,7 @@
 //! Tests the web page in Chromium: with mouse and keyboard on a lab, and with a large cluster that is made up.
 //!
 //! ```sh
-//! PAGE_SCREENSHOTS=FOLDER cargo test --release -p systest page::                  # also saves pictures
+//! PAGE_SCREENSHOTS=FOLDER tests/run page::                  # also saves pictures
 //! ```
 
 mod browser;

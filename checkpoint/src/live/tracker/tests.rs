@@ -210,9 +210,11 @@ fn shared_memory_with_a_guard_page_is_not_complete() {
     };
     sleeper.write(start, 1, 2);
     let before = complete();
-    if !sleeper.advise(start + 3 * PAGE, MADV_GUARD_INSTALL) {
+    if linux::kernel::version() < (6, 15) {
         return skips::skip_this("shared memory has guard pages since Linux 6.15");
     }
+    // The kernel restarts this call for as long as the page is armed, and the write above has disarmed it.
+    assert!(sleeper.advise(start, MADV_GUARD_INSTALL));
     assert_eq!((before, complete()), (vec![(start, start + 128 * PAGE)], vec![]));
 }
 

@@ -45,6 +45,11 @@ pub fn set_values(made: BorrowedFd<'_>, image: &SocketImage) -> Result<(), Resto
             (Some(&(_, force)), Ok(value)) => buffer(made, name, force, i32::from_ne_bytes(value) / 2),
             _ => socket::set_option(made, level, name, &option.value),
         };
+        // Most sockets have their node's default algorithm, which this node may lack, or keep from its users. Its own does the same job.
+        let is_congestion_control = (level, name) == (libc::IPPROTO_TCP, libc::TCP_CONGESTION);
+        if is_congestion_control && matches!(done, Err(Errno::EPERM | Errno::ENOENT)) {
+            continue;
+        }
         done.map_err(|errno| failed(image, &format!("its option {name} of level {level}"), errno))?;
     }
     Ok(())

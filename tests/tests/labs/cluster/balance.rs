@@ -73,7 +73,6 @@ fn optima_are_those_of_the_paper() {
 }
 
 #[test]
-#[ignore = "long"]
 fn twelve_jobs_on_three_unequal_nodes() {
     let shares = SPEEDS.map(|cpus| cpus.to_string()).join(",");
     let lab = lab!(3, "--cpus-per-node", &shares);

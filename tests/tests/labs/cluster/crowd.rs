@@ -1,7 +1,7 @@
 //! Many jobs on three nodes move all the time, while one daemon after the other is restarted. The long form:
 //!
 //! ```sh
-//! CROWD_JOBS=200 CROWD_SECONDS=600 cargo test --release -p systest --test labs crowd:: -- --nocapture
+//! CROWD_JOBS=200 CROWD_SECONDS=600 tests/run crowd:: --no-capture
 //! ```
 
 use rand::rngs::SmallRng;

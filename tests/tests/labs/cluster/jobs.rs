@@ -173,7 +173,6 @@ fn a_signal_to_a_single_thread_reaches_it_away() {
 }
 
 #[test]
-#[ignore = "long"]
 fn a_gibibyte_goes_out_and_comes_back() {
     let lab = still_lab!(2);
     worker::install(&lab);

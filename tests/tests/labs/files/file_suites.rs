@@ -2,7 +2,7 @@
 //! installs them. A short form runs with all tests; for an hour:
 //!
 //! ```sh
-//! FILES_SECONDS=3600 cargo test --release -p systest --test labs file_suites:: -- --include-ignored --nocapture
+//! FILES_SECONDS=3600 tests/run file_suites:: --no-capture
 //! ```
 
 use std::fs;
@@ -26,7 +26,7 @@ fn lab_with(nodes: u32, program: &str) -> Option<Lab> {
     let built = binaries().with_file_name("programs").join("bin").join(program);
     let Some(path) = [built, Path::new("/usr/bin").join(program)].into_iter().find(|path| path.exists())
     else {
-        skip(&format!("needs {program}: run tests/setup --long"));
+        skip(&format!("needs {program}: run tests/setup"));
         return None;
     };
     let lab = Lab::still(nodes, &[]);
@@ -44,7 +44,6 @@ fn house_on(lab: &Lab, node: &str) -> (Running, &'static str) {
 
 /// The suite changes its user all the time, for which a job goes home. So it runs beside a guest.
 #[test]
-#[ignore = "long"]
 fn every_call_and_error_is_as_at_home() {
     require_labs!();
     let Some(lab) = lab_with(2, "pjdfstest") else { return };
@@ -68,7 +67,6 @@ fn every_call_and_error_is_as_at_home() {
 }
 
 #[test]
-#[ignore = "long"]
 fn a_file_has_what_was_written_wherever_its_writer_goes() {
     require_labs!();
     let Some(lab) = lab_with(3, "fsx") else { return };

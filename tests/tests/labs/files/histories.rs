@@ -112,7 +112,6 @@ fn step_of(line: &str) -> Option<usize> {
 }
 
 #[test]
-#[ignore = "long"]
 fn random_calls_on_three_nodes_have_the_results_of_one_machine() {
     let lab = still_lab!(3);
     for (name, source) in SOURCES {

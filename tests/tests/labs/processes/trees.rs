@@ -329,7 +329,6 @@ fn a_large_job_needs_few_descriptors_at_home() {
 }
 
 #[test]
-#[ignore = "long"]
 fn a_job_of_too_many_processes_is_refused_before_it_is_frozen() {
     let lab = still_lab!(3);
     let running = sleepers(&lab, 4096);

@@ -21,6 +21,52 @@ fn jobs_do_not_notice_the_loss_of_daemons_or_of_the_queues_node() {
     play(&lab, &lab.user(), &format!("end_counter /data {id} 1"));
 }
 
+/// The daemon of the command, that of the ranks, and that of the queue's server are killed in turn while data flows both ways.
+#[test]
+fn steps_lose_no_byte_when_the_daemons_between_command_and_ranks_restart() {
+    require_labs!();
+    let lab = cluster(&[]);
+    let numbers =
+        "n=0; until [ -e end ]; do seq $((n + 1)) $((n + 1000)); n=$((n + 1000)); sleep 0.05; done; echo $n";
+    let step = |name| {
+        format!(
+            "({numbers} >{name}.count) | mosq run -n 1 --on node3 sh -c 'echo >>{name}.starts; cat; exit 7' >{name}"
+        )
+    };
+    std::fs::write(lab.srv("node2", "batch.sh"), format!("#!/bin/bash\n{}", step("batch"))).expect("written");
+    let job = lab.sh("node2", "cd /data; mosq submit -N 2 --on node2,node3 -o said /srv/batch.sh").ok();
+    let foreground = lab.start("node2", &format!("cd /data; {}", step("foreground")));
+    let await_progress = || {
+        for name in ["batch", "foreground"] {
+            let size = format!("$(stat -c %s /data/{name})");
+            let before = lab.until("node1", &format!("[ {size} -gt 0 ] && echo {size}"));
+            lab.until("node1", &format!("[ {size} -gt $(({} + 20000)) ]", before.trim()));
+        }
+    };
+    for node in ["node2", "node3", "node1", "node3"] {
+        await_progress();
+        lab.verb("restart", &["--daemon", node]).ok();
+    }
+    await_progress();
+    lab.sh("node1", "touch /data/end").ok();
+    assert_eq!(foreground.end().status, 7);
+    assert_eq!(lab.sh("node1", &format!("mosq wait {job}")).status, 7);
+    let check = "cd /data; for name in batch foreground; do seq $(cat $name.count) | cmp - $name && wc -l <$name.starts; done";
+    assert_eq!(lab.sh("node1", check).ok(), "1\n1\n");
+}
+
+#[test]
+fn the_ranks_of_a_killed_command_end_while_its_job_goes_on() {
+    require_labs!();
+    let lab = cluster(&[]);
+    let script = "mosq run -n 1 --on node3 sleep 987 & echo $! >command; sleep 1d";
+    lab.sh("node1", &format!("cd /data; mosq submit -N 2 --on node2,node3 sh -c '{script}'")).ok();
+    lab.until("node3", "pgrep -xf 'sleep 987'");
+    lab.until("node2", "kill -9 $(cat /data/command)");
+    lab.until("node3", "! pgrep -xf 'sleep 987'");
+    lab.sh("node2", "pgrep -xf 'sleep 1d'").ok();
+}
+
 #[test]
 fn a_job_starts_again_when_its_node_is_lost_and_never_runs_twice() {
     require_labs!();
@@ -112,6 +158,28 @@ fn another_node_takes_the_queue_over_with_postgresql() {
     lab.verb("kill", &[&server]).ok();
     as_root(&format!("end_counter /data {} 1", id.trim()));
     lab.sh(other, &format!("mosq wait {} && test -e /data/next", next.trim())).ok();
+}
+
+/// `checkpoint/tests/released/make-postgres` has made the sample.
+#[test]
+fn the_postgresql_database_of_18e70974_is_served() {
+    require_labs!();
+    let Some(postgres) = Postgres::start() else { return skips::skip_this(NO_POSTGRES) };
+    let mut load = Command::new("bash");
+    load.args([
+        "-o",
+        "pipefail",
+        "-c",
+        r#"zstd -dc "$0" | "$1/psql" -v ON_ERROR_STOP=1 -U mosq -h "$2" postgres"#,
+    ]);
+    load.arg(systest::build::source().join("checkpoint/tests/released/18e70974/postgres.sql.zst"));
+    Ran::of(load.arg(&postgres.programs).arg(postgres.folder.path())).ok();
+    let lab = cluster(&[SOON, &postgres.setting()]);
+    let states = "for job in 1 2 5 6; do mosq list --json $job | python3 -S /srv/field.py state; done";
+    assert_eq!(lab.sh("node1", states).ok(), "failed\ncompleted completed completed\npending\npending\n");
+    let outputs = "mosq release 5 >&2 && mosq wait 6 >&2 && cat /data/mosq-5.out /data/mosq-6.out";
+    assert_eq!(lab.sh("node1", outputs).ok(), "kept as stored\nit has waited\n");
+    lab.until("node2", "curl -sf -m 5 localhost:8080/mosq-6.out");
 }
 
 #[test]

@@ -17,7 +17,6 @@ use systest::setting;
 const STEADY: &str = include_str!("../../../programs/recovery/cuts/steady.py");
 
 #[test]
-#[ignore = "long"]
 fn short_cuts_at_any_moment_do_no_harm() {
     let lab = still_lab!(3, "--bandwidth", "200mbit");
     lab.put("steady.py", STEADY);

@@ -240,7 +240,6 @@ fn nothing_is_left(lab: &Lab, fault: Fault) {
 }
 
 #[test]
-#[ignore = "long"]
 fn jobs_with_checkpoints_outlive_faults() {
     require_labs!();
     let rounds @ 1.. = setting("FAULT_MATRIX", 0u64) else {

@@ -467,3 +467,19 @@ fn a_saved_job_finds_its_scratch_and_a_chosen_one_is_kept() {
         touch end; migckpt restore image; tail -n 1 log"#;
     assert_eq!(lab.sh("node1", script).ok(), "/srv\n/tmp/mosrun-\n");
 }
+
+/// A shutdown waits only some seconds for detached jobs.
+#[test]
+fn a_large_job_holds_up_no_other_in_an_evacuation() {
+    let Some(lab) = lab_with(2, &["--bandwidth", "40mbit"]) else { return };
+    let large = "import os, time; kept = os.urandom(1 << 28); open('filled', 'w').close(); time.sleep(9999)";
+    as_user(&lab, "node1", &format!("mosrun --detach -J large -o /dev/null python3 -c \"{large}\"")).ok();
+    lab.until("node1", "rm /data/filled");
+    start_counter(&lab);
+    let mut evacuation = lab.start("node1", "mosctl evacuate node1");
+    lab.await_log(r#"it has another home job="count""#);
+    assert!(evacuation.runs() && !lab.log("node1").contains(r#"it has another home job="large""#));
+    lab.sh("node1", "pkill -9 -xo python3").ok();
+    evacuation.end();
+    end_counter(&lab, "node2");
+}

@@ -101,11 +101,10 @@ const OPENMP: &str = include_str!("../../../programs/recovery/instalments/openmp
 
 /// With `SLURM_WARNINGS=limits`, the jobs run into real time limits, which takes some minutes.
 #[test]
-#[ignore = "long"]
 fn batch_scripts_outlive_three_warnings_of_slurm_by_the_line_in_the_manual() {
     require_labs!();
     if !["/usr/sbin/slurmctld", "/usr/bin/gcc"].iter().all(|program| std::path::Path::new(program).exists()) {
-        return skip("needs Slurm and gcc: run tests/setup --long");
+        return skip("needs Slurm and gcc: run tests/setup");
     }
     let lab = lab(1);
     let manual = include_str!("../../../../docs/running.md");

@@ -65,7 +65,6 @@ fn happens(lab: &Lab, pid: i64, fault: Fault, mib: u64) {
 }
 
 #[test]
-#[ignore = "long"]
 fn a_fault_in_any_round_leaves_the_job_at_its_source() {
     let lab = still_lab!(3, "--bandwidth", "40mbit");
     fs::copy(binaries().join("examples/victim"), lab.srv("node1", "victim")).expect("copied");
@@ -88,7 +87,6 @@ fn a_fault_in_any_round_leaves_the_job_at_its_source() {
 
 /// On a slow link, a round takes minutes, in which only pages are sent.
 #[test]
-#[ignore = "long"]
 fn a_round_may_take_long() {
     let lab = still_lab!(2);
     lab.set("keep_memory_ms=0");

@@ -53,7 +53,6 @@ fn flows_and_packets_are_those_of_ones_own_jobs_at_home_and_away() {
 }
 
 #[test]
-#[ignore = "long"]
 fn tshark_opens_the_capture_of_a_service() {
     let Some(site) = Site::new(2, &["curl", "haproxy", "tshark"]) else { return };
     site.root(&format!("mosctl service start web -n 2 -- {APP} && mosctl route add 8080 web"));

@@ -105,7 +105,6 @@ fn sshd_with_a_login() {
 }
 
 #[test]
-#[ignore = "long"]
 fn jupyter_with_a_kernel() {
     moves_under_load("jupyter", "/usr/bin/jupyter-server");
 }

@@ -39,7 +39,6 @@ const MEASURES: [&str; 28] = [
 ];
 
 #[test]
-#[ignore = "long"]
 fn a_short_run_measures_a_little_of_everything() {
     require_labs!();
     let ran =

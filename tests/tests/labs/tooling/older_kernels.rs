@@ -14,10 +14,8 @@ const TESTS: [&str; 6] = [
 #[test]
 fn jobs_work_without_the_features_of_newer_kernels() {
     require_labs!();
-    systest::build::binaries();
     let mut older = Command::new(concat!(env!("CARGO_MANIFEST_DIR"), "/older"));
-    // The programs are built already.
-    older.env("CARGO", "true").arg("6.1").arg(std::env::current_exe().expect("this program"));
+    older.arg("6.1").arg(std::env::current_exe().expect("this program"));
     let ran = older.args(["--exact", "--test-threads=2"]).args(TESTS).output().expect("it runs");
     let (said, errors) = (String::from_utf8_lossy(&ran.stdout), String::from_utf8_lossy(&ran.stderr));
     // The quotes keep the other runner's summary out of the sum of all tests.

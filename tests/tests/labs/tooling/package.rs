@@ -9,7 +9,6 @@ use systest::skip;
 const CANNOT_RUN: i32 = 77;
 
 #[test]
-#[ignore = "long"]
 fn the_package_takes_bare_machines_to_a_moved_job_and_back_to_bare() {
     if !Path::new("/usr/bin/dpkg-shlibdeps").exists() {
         return skip("dpkg-dev is not installed; tests/setup installs it");

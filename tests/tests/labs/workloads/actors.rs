@@ -17,7 +17,6 @@ done
 diff home.out away.out | head -4"#;
 
 #[test]
-#[ignore = "long"]
 fn random_calls_of_a_family_have_the_results_that_they_have_at_home() {
     let (first, runs) = (setting("ACTORS_SEED", 1), setting("ACTORS_RUNS", 2));
     let lab = still_lab!(3);

@@ -1,7 +1,7 @@
 //! MPI as Debian ships it. For a long run, in which ranks of HPC Challenge and of mpi4py are moved at random:
 //!
 //! ```sh
-//! MPI_MOVES=100 MPI_SEED=7 cargo test --release -p systest --test labs mpi::moved_at_random -- --include-ignored --nocapture
+//! MPI_MOVES=100 MPI_SEED=7 tests/run mpi::moved_at_random --no-capture
 //! ```
 
 use crate::recovery::spread::{await_processes, place_and_save};
@@ -20,7 +20,7 @@ const NODES: [&str; 3] = ["node1", "node2", "node3"];
 macro_rules! lab_with {
     ($($path:literal),*) => {{
         if let Some(path) = [$($path),*].iter().find(|path| !Path::new(path).exists()) {
-            return skips::skip_this(&format!("there is no {path}; tests/setup --long installs it"));
+            return skips::skip_this(&format!("there is no {path}; tests/setup installs it"));
         }
         let lab = still_lab!(3);
         lab.put("jobs/ring.c", include_str!("../../../programs/workloads/mpi/ring.c"));
@@ -138,7 +138,6 @@ fn mpi4py_outlives_its_hosts() {
 }
 
 #[test]
-#[ignore = "long"]
 fn hpcc_outlives_its_hosts() {
     let lab = lab_with!("/usr/bin/hpcc", "/usr/share/doc/hpcc/examples/_hpccinf.txt");
     let job = start(&lab, "-A 1h -C saved env OMPI_MCA_rmaps_base_oversubscribe=1 sh hpcc.sh 1200");
@@ -175,7 +174,6 @@ fn spread_mpi4py_outlives_the_hosts_of_its_ranks() {
 }
 
 #[test]
-#[ignore = "long"]
 fn spread_hpcc_outlives_the_hosts_of_its_ranks() {
     let lab = lab_with!("/usr/bin/hpcc", "/usr/share/doc/hpcc/examples/_hpccinf.txt");
     lose_hosts_of_ranks(&lab, "sh hpcc.sh 2000", "hpcc", || {
@@ -292,7 +290,6 @@ fn move_ranks(lab: &Lab, mut job: Running, command: &str) {
 }
 
 #[test]
-#[ignore = "long"]
 fn moved_at_random_hpcc_passes_its_checks() {
     let lab = lab_with!("/usr/bin/hpcc", "/usr/share/doc/hpcc/examples/_hpccinf.txt");
     move_ranks(&lab, start(&lab, "--spread sh hpcc.sh"), "hpcc");

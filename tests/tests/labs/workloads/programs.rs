@@ -5,8 +5,8 @@
 //! as in the docs' table; the second is for a long run of one:
 //!
 //! ```sh
-//! PROGRAMS_MOVES=10 cargo test --release -p systest --test labs programs:: -- --nocapture --test-threads 2
-//! PROGRAMS_MOVES=200 PROGRAMS_SEED=7 cargo test --release -p systest --test labs programs::node -- --nocapture
+//! PROGRAMS_MOVES=10 tests/run programs:: --no-capture
+//! PROGRAMS_MOVES=200 PROGRAMS_SEED=7 tests/run programs::node --no-capture
 //! ```
 
 use std::path::{Path, PathBuf};

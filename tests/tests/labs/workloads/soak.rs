@@ -2,7 +2,7 @@
 //! run. A short form runs with all tests; for hours:
 //!
 //! ```sh
-//! SOAK_ROUNDS=200 SOAK_SEED=7 cargo test --release -p systest --test labs soak:: -- --include-ignored --nocapture
+//! SOAK_ROUNDS=200 SOAK_SEED=7 tests/run soak:: --no-capture
 //! ```
 //!
 //! With `SOAK_LOSSES=1` the jobs have checkpoints, and the shepherds of a host are killed now and then. With
@@ -136,7 +136,6 @@ fn why(stderr: &str) -> String {
 }
 
 #[test]
-#[ignore = "long"]
 fn programs_that_never_rest_stay_what_they_are() {
     let (rounds, seed) = (setting("SOAK_ROUNDS", 1), setting("SOAK_SEED", 1));
     let mut random = SmallRng::seed_from_u64(seed);

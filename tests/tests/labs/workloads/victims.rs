@@ -23,7 +23,6 @@ fn survive(cases: &str) {
 }
 
 #[test]
-#[ignore = "long"]
 fn victims_check_themselves_after_all_ways() {
     survive(
         "memory stacks threads futexes membarrier signals altstack files timers clocks deadlines waits restart",
