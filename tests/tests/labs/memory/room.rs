@@ -135,9 +135,10 @@ fn retained_memory_gives_way_to_a_program_that_grows_quickly() {
 
 #[test]
 fn an_arrival_does_not_count_as_growth() {
-    let lab = lab!(3, "--cpus-per-node", "0", "--mem-per-node", "2G,580M,2G");
+    // A lab counts a new shepherd's code, some 60 MiB, as growth. The host has room for that to go on, and not for the job to do so.
+    let lab = lab!(3, "--cpus-per-node", "0", "--mem-per-node", "2G,1100M,2G");
     lab.sh("node1", "mosctl policy set min_residency_ms=0 && mkdir -m 777 /srv/jobs").ok();
-    let running = start(&lab, "memory = b'x' * (200 << 20); wait('large')");
+    let running = start(&lab, "memory = b'x' * (400 << 20); wait('large')");
     await_step(&lab, "large");
     let sleep = |seconds| std::thread::sleep(std::time::Duration::from_secs(seconds));
     // Home measures the job once a second, and so does the host.
