@@ -46,6 +46,8 @@ fn a_cluster_of_18e70974_goes_on_with_all_that_it_has_stored() {
     bed.sh_as("alice", "node1", "touch signals/series.go && mosrun -R series/series/*").ok();
     assert_eq!(finish(&bed, "series", "series"), "started\nchanged\nall there\n");
 
+    // The sample was made on NFS, where root's files belong to nobody.
+    bed.sh("node1", "chown root /data/container/container.steps").ok();
     bed.sh("node1", "touch /data/signals/container.go && migckpt restore /data/container/image").ok();
     assert_eq!(finish(&bed, "container", "container"), RESUMED);
 }
