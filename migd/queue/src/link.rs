@@ -308,6 +308,8 @@ pub enum RunOrder {
     },
     /// An allocation has lost its command. It ends when no step has run in it for so many ms.
     Abandon(u64),
+    /// It has its command again.
+    Reclaim,
     /// A new [`Part::limit_ms`].
     Limit(Option<u64>),
     /// The answer to [`RunReport::Outgrown`]: its new memory. `None`: it gets no more.

@@ -58,6 +58,9 @@ pub enum Request {
     Check(Box<Spec>, Box<Launch>),
     /// Checks a job, and tells where and when it could start, as far as the running jobs go. Answered with [`Response::Forecast`].
     Forecast(Box<Spec>, Box<Launch>),
+    /// Gives this connection an allocation whose connection has broken. Answered with [`Response::Submitted`] if it still runs, and with
+    /// [`Response::Ended`] at its end.
+    Reclaim(Target),
     /// Tells of steps in the allocation of this connection. Answered with [`Response::Done`].
     Steps(Vec<crate::StepEntry>),
     /// Ends the allocation of this connection, with this exit.

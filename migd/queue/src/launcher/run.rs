@@ -261,6 +261,7 @@ impl Run {
             RunOrder::Abandon(grace_ms) if self.part.share == 0 => {
                 self.abandoned = Some((Duration::from_millis(grace_ms), Instant::now()))
             }
+            RunOrder::Reclaim => self.abandoned = None,
             // The daemon has stopped waiting for this answer.
             RunOrder::Rehome(Ok((_, next))) => self.report(RunReport::Stayed(next)),
             RunOrder::Rehome(Err(_)) => self.copy.iter().for_each(|copy| copy.stay()),

@@ -349,6 +349,28 @@ impl Server {
         }
     }
 
+    /// Gives a client an allocation of its user's that runs. Returns whether there is such a one.
+    pub(super) fn reclaim(&mut self, client: &Client, id: u64) -> bool {
+        let is_its = |job: &&mut Job| {
+            let owner = &job.record.owner;
+            job.record.is_allocation
+                && !job.live.is_empty()
+                && client.owner.may_act_for(owner.uid, &owner.name)
+        };
+        let Some(job) = self.jobs.get_mut(id).filter(is_its) else { return false };
+        job.holder = Some(client.clone());
+        self.order_running(id, None, |_| {}, &RunOrder::Reclaim);
+        true
+    }
+
+    /// Ends the allocation of a client that has hung up, unless a newer connection holds it.
+    pub(super) fn let_go(&mut self, client: &Client, id: u64) {
+        let holder = self.jobs.get(id).and_then(|job| job.holder.as_ref());
+        if holder.is_none_or(|holder| holder.answers.same_channel(&client.answers)) {
+            self.abandon(id, 0);
+        }
+    }
+
     /// Ends an allocation that has lost its client, when no step has run in it for so long.
     pub(super) fn abandon(&mut self, id: u64, grace_ms: u64) {
         let Some(job) = self.jobs.get_mut(id).filter(|job| job.record.is_allocation) else { return };

@@ -42,14 +42,16 @@ impl Handle {
                 tokio::select! {
                     Some(request) = asked.recv(), if !is_open => {
                         is_open = true;
-                        allocates = matches!(&request, Request::Submit(_, launch) if launch.program == queue_api::Program::Allocation);
+                        allocates = matches!(&request, Request::Submit(_, launch) if launch.program == queue_api::Program::Allocation)
+                            || matches!(&request, Request::Reclaim(_));
                         sums = if let Request::Usage(from_ms, to_ms) = request { Some((from_ms, to_ms)) } else { None };
                         let _ = self.events.send(Event::Request(client.clone(), request));
                     }
                     Some(answer) = answered.recv() => {
                         is_open = false;
                         if let (Answer::Whole(Response::Submitted(job)), true) = (&answer, allocates) {
-                            allocation.replace(*job).into_iter().for_each(|earlier| drop(self.events.send(Event::Abandoned(earlier))));
+                            let earlier = allocation.replace(*job).filter(|earlier| earlier != job);
+                            earlier.into_iter().for_each(|earlier| drop(self.events.send(Event::Abandoned(client.clone(), earlier))));
                         }
                         let last = match sums.take() {
                             Some((from_ms, to_ms)) => self.read(move |store| store.sums(from_ms, to_ms)).await.map(Response::Usage),
@@ -69,7 +71,7 @@ impl Handle {
                 allocation = Some(job);
             }
         }
-        allocation.into_iter().for_each(|job| drop(self.events.send(Event::Abandoned(job))));
+        allocation.into_iter().for_each(|job| drop(self.events.send(Event::Abandoned(client.clone(), job))));
         ended
     }
 

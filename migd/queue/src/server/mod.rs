@@ -95,7 +95,7 @@ impl Client {
 pub enum Event {
     Request(Client, Request),
     /// The client of this allocation has hung up.
-    Abandoned(u64),
+    Abandoned(Client, u64),
     /// The link to a node's launcher has ended, or has begun with this hello.
     Link(String, Option<(UnboundedSender<Order>, Report)>),
     Report(Arc<str>, Report),
@@ -221,7 +221,7 @@ impl Server {
                 Some(early) => early.push((client, request)),
                 None => self.receive(client, request),
             },
-            Event::Abandoned(job) => self.abandon(job, 0),
+            Event::Abandoned(client, job) => self.let_go(&client, job),
             Event::Link(name, link) => {
                 let node = self.nodes.place(&name, now_ms);
                 let (link, hello) = link.unzip();

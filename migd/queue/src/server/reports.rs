@@ -168,8 +168,9 @@ impl Server {
         {
             run.order(&self.nodes, &RunOrder::Stop { at_once: is_first_over });
         }
-        if job.record.is_allocation && job.holder.is_none() {
-            self.abandon(id, self.rules.node_timeout_ms);
+        match job.holder {
+            Some(_) => run.order(&self.nodes, &RunOrder::Reclaim),
+            None => self.abandon(id, self.rules.node_timeout_ms),
         }
         if part.share == 0 && !is_moving {
             self.note_move(serial, &now.node, None);

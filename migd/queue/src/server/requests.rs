@@ -44,7 +44,9 @@ fn named(request: &mut Request) -> (&mut [Target], &mut [Dependency]) {
             (&mut [], &mut spec.after)
         }
         Request::List(filter) => (&mut filter.targets, &mut []),
-        Request::Show(target) | Request::Wait(target) => (std::slice::from_mut(target), &mut []),
+        Request::Show(target) | Request::Wait(target) | Request::Reclaim(target) => {
+            (std::slice::from_mut(target), &mut [])
+        }
         Request::Act(Action::Update(Change { after: Some(after), .. }), targets) => (targets, after),
         Request::Act(_, targets) => (targets, &mut []),
         Request::Steps(_) | Request::Finish(_) | Request::Usage(..) | Request::Overview => (&mut [], &mut []),
@@ -116,6 +118,10 @@ impl Server {
                 }
                 client.say(Response::Done);
             }
+            Request::Reclaim(target) if self.reclaim(&client, target.job) => {
+                client.say(Response::Submitted(target.job))
+            }
+            Request::Reclaim(target) => self.wait(&client, target).unwrap_or_else(refuse),
             Request::Finish(exit) => self.finish(&client, exit),
             Request::List(filter) => self.list(&client, filter),
             Request::Show(target) => self.show(&client, target).unwrap_or_else(refuse),

@@ -56,6 +56,24 @@ fn steps_lose_no_byte_when_the_daemons_between_command_and_ranks_restart() {
 }
 
 #[test]
+fn a_job_in_the_foreground_keeps_its_allocation_and_its_record_when_the_server_restarts() {
+    require_labs!();
+    let lab = cluster(&[SOON]);
+    lab.sh("node1", "cd /data; ln -s $(command -v mosq) salloc; ln -s salloc sacct").ok();
+    let steps = "mosq run touch up; until [ -e back ]; do sleep 0.1; done; mosq run true; exit 3";
+    let command = lab.start("node2", &format!("cd /data; ./salloc sh -c '{steps}'"));
+    lab.until("node1", "[ -e /data/up ]");
+    lab.verb("restart", &["--daemon", "node1"]).ok();
+    // The server ends an allocation without a command after `node_timeout`.
+    std::thread::sleep(Duration::from_secs(12));
+    lab.sh("node1", "touch /data/back").ok();
+    assert_eq!(command.end().status, 3);
+    let record = lab.sh("node1", "/data/sacct -n -P -j 1 -o JobID,State,ExitCode").ok();
+    let steps = record.lines().filter(|line| line.starts_with("1.") && line.ends_with("|COMPLETED|0:0"));
+    assert!(record.starts_with("1|FAILED|3:0\n") && steps.count() == 2, "{record}");
+}
+
+#[test]
 fn the_ranks_of_a_killed_command_end_while_its_job_goes_on() {
     require_labs!();
     let lab = cluster(&[]);

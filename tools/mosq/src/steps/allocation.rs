@@ -4,21 +4,65 @@ use super::Plan;
 use super::events::{Event, Events};
 use crate::stop::Stop;
 use crate::{server, words};
+use api::ErrorKind;
 use nix::libc::SIGWINCH;
+use parking_lot::Mutex;
 use queue_api::client::Client;
 use queue_api::variables::{self, Inside};
 use queue_api::{Action, Exit, Launch, Request, Response, State, StepEntry, frame};
 use std::os::unix::net::UnixStream;
-
+use std::path::Path;
+use std::sync::Arc;
+use std::sync::mpsc::Sender;
 use std::time::{Duration, Instant};
 
 /// A job that starts within this time is not said to wait.
 const AT_ONCE: Duration = Duration::from_millis(500);
 /// How long the server may take to note the end.
 const LAST_ANSWER: Duration = Duration::from_secs(5);
+/// The pause between two attempts to reach the server again.
+const PAUSE: Duration = Duration::from_millis(250);
 
-pub struct Allocation {
+pub struct Allocation(Arc<Mutex<Told>>);
+
+/// The connection to the server, and what a new one has to repeat.
+struct Told {
     stream: UnixStream,
+    steps: Vec<StepEntry>,
+    exit: Option<Exit>,
+}
+
+/// Passes the server's answers on. Once the job runs, a connection that breaks is made again.
+fn follow(mut client: Client, socket: Option<&Path>, job: u64, told: &Mutex<Told>, events: &Sender<Event>) {
+    let mut runs = false;
+    loop {
+        let answer = client.receive();
+        if runs && answer.as_ref().is_err_and(|error| error.kind == ErrorKind::NodeDown) {
+            client = loop {
+                std::thread::sleep(PAUSE);
+                if let Some(client) = reclaim(socket, job, told) {
+                    break client;
+                }
+            };
+            continue;
+        }
+        runs |= matches!(answer, Ok(Response::Granted(..)));
+        let is_last = matches!(answer, Err(_) | Ok(Response::Ended(_)));
+        if events.send(Event::Server(answer)).is_err() || is_last {
+            return;
+        }
+    }
+}
+
+fn reclaim(socket: Option<&Path>, job: u64, told: &Mutex<Told>) -> Option<Client> {
+    let mut client = Client::connect(socket).ok()?;
+    let mut told = told.lock();
+    client.send(&Request::Reclaim(server::whole(job))).ok()?;
+    // The server may have written none of this down.
+    client.send(&Request::Steps(told.steps.clone())).ok()?;
+    told.exit.map(|exit| client.send(&Request::Finish(exit))).transpose().ok()?;
+    told.stream = client.stream().try_clone().ok()?;
+    Some(client)
 }
 
 impl Allocation {
@@ -31,15 +75,9 @@ impl Allocation {
         let mut client = Client::connect(plan.socket.as_deref())?;
         let stream = client.stream().try_clone().map_err(|error| Stop::Usage(error.to_string()))?;
         let (job, sender) = (draft.submit(&mut client)?, events.sender.clone());
-        std::thread::spawn(move || {
-            loop {
-                let answer = client.receive();
-                let is_last = answer.is_err();
-                if sender.send(Event::Server(answer)).is_err() || is_last {
-                    break;
-                }
-            }
-        });
+        let told = Arc::new(Mutex::new(Told { stream, steps: Vec::new(), exit: None }));
+        let (allocation, socket) = (Allocation(Arc::clone(&told)), plan.socket.clone());
+        std::thread::spawn(move || follow(client, socket.as_deref(), job, &told, &sender));
         let mut deadline = Some(Instant::now() + AT_ONCE);
         let (placement, spec) = loop {
             match events.next(deadline) {
@@ -74,19 +112,25 @@ impl Allocation {
         }
 
         plan.draft.set(variables::of_task(&placement, &spec, &plan.draft.launch, None, None, None, None));
-        Ok((Allocation { stream }, Inside { placement, name: spec.name, node: None }))
+        Ok((allocation, Inside { placement, name: spec.name, node: None }))
     }
 
-    /// Tells the server of steps. If it is gone, they stay unrecorded.
+    /// Tells the server of steps.
     pub fn tell(&self, news: Vec<StepEntry>) {
         if !news.is_empty() {
-            let _ = frame::write(&self.stream, &Request::Steps(news));
+            let mut told = self.0.lock();
+            told.steps.extend_from_slice(&news);
+            let _ = frame::write(&told.stream, &Request::Steps(news));
         }
     }
 
     /// Ends the job, and returns the command's exit status. If the queue has ended it first, that is told.
     pub fn finish(self, plan: &Plan, exit: Exit, events: &Events) -> u8 {
-        if events.end.get().is_none() && frame::write(&self.stream, &Request::Finish(exit)).is_ok() {
+        if events.end.get().is_none() {
+            let mut told = self.0.lock();
+            told.exit = Some(exit);
+            let _ = frame::write(&told.stream, &Request::Finish(exit));
+            drop(told);
             let deadline = Some(Instant::now() + LAST_ANSWER);
             while events.end.get().is_none() && events.next(deadline).is_some() {}
         }

@@ -88,9 +88,11 @@ impl Incoming {
                 Err(error) => {
                     self.disconnect();
                     let waited = broken_since.get_or_insert_with(Instant::now).elapsed();
-                    let has_started = self.call.step.is_none();
-                    if waited > RECONNECT_LIMIT && !(has_started && self.route.is_in_job) {
-                        return Err(format!("it has not answered for {} s: {error}", waited.as_secs()));
+                    if waited > RECONNECT_LIMIT && !self.route.is_in_job {
+                        return Err(format!(
+                            "its ranks could not be reached for {} s: {error}",
+                            waited.as_secs()
+                        ));
                     }
                     std::thread::sleep(PAUSE);
                 }
