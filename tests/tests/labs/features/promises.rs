@@ -46,6 +46,11 @@ pub const SECTIONS: &[(&str, &[Promise])] = &[
                 QUEUE_FAULTS,
                 "no_job_is_lost_or_completed_twice_under_kills",
             ),
+            (
+                "`srun` and `mosq run` lose no input or output when a daemon restarts",
+                QUEUE_FAULTS,
+                "steps_lose_no_byte_when_the_daemons_between_command_and_ranks_restart",
+            ),
             ("a full disk loses no job", QUEUE_FAULTS, "a_full_disk_refuses_and_loses_nothing"),
             (
                 "with PostgreSQL, another node takes over the queue",
@@ -131,6 +136,21 @@ pub const SECTIONS: &[(&str, &[Promise])] = &[
                 "a removal evacuates the node, and a purge leaves no process",
                 SYSTEMD,
                 "a_removal_evacuates_and_a_purge_leaves_nothing",
+            ),
+            (
+                "a job of two nodes goes on through an upgrade",
+                SYSTEMD,
+                "a_job_of_two_nodes_goes_on_through_an_upgrade_of_both",
+            ),
+            (
+                "the queue's jobs lie in `migd.slice`",
+                SYSTEMD,
+                "jobs_lie_in_a_scope_and_keep_their_limits_when_systemd_reloads",
+            ),
+            (
+                "what an earlier release has stored is resumed",
+                "tests/tests/labs/stored.rs",
+                "a_cluster_of_18e70974_goes_on_with_all_that_it_has_stored",
             ),
         ],
     ),
