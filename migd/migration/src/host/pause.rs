@@ -60,6 +60,10 @@ impl Host {
                 if self.is_overdue() { "an installed file is about to change" } else { "its home is silent" };
             tracing::warn!(pid = self.guests.known[0].inside, "a guest waits, as {cause}");
         }
+        // Home keeps trying to fetch such guests, and they must not run after an attempt that fails.
+        if self.is_overdue() && self.silence() < PAUSE_AFTER {
+            return self.guests.pause_firmly();
+        }
         // A thread may make another one until it is held.
         while self.guests.pause.is_due() {
             let pids = self.guests.pids();

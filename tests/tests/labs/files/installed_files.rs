@@ -126,7 +126,8 @@ fn a_job_that_cannot_leave_never_reads_the_hosts_changed_file() {
     let job = start_on_own_file(&lab);
     // No move takes an `O_PATH` descriptor of a pipe along.
     assert_eq!(ask(&lab, "os.open(f'/proc/self/fd/{os.pipe()[0]}', os.O_PATH)"), "aa");
-    let watch = "while mapped[:1] == b'a': __import__('time').sleep(0.001)\nos._exit(0)";
+    // It is paused after 23 s, and the write happens after 45 s. In between it must not run for a moment.
+    let watch = "import time\nend = time.time() + 33\nwhile mapped[:1] == b'a' and time.time() < end: time.sleep(0.001)\nos._exit(0)";
     lab.sh("node1", &format!("echo \"{watch}\" >/srv/go")).ok();
     lab.sh("node2", "printf b | dd of=/opt/file conv=notrunc").ok();
     assert_eq!(job.end().status, 121);
