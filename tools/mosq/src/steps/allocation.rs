@@ -32,7 +32,7 @@ struct Told {
     exit: Option<Exit>,
 }
 
-/// Passes the server's answers on. Once the job runs, a connection that breaks is made again.
+/// Forwards the server's answers as events. After the job has started, it reconnects whenever the connection breaks.
 fn follow(mut client: Client, socket: Option<&Path>, job: u64, told: &Mutex<Told>, events: &Sender<Event>) {
     let mut runs = false;
     loop {

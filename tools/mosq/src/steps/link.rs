@@ -25,6 +25,15 @@ pub struct Route {
     pub is_in_job: bool,
 }
 
+/// Why a step's command has lost its ranks.
+#[derive(Debug, thiserror::Error)]
+pub enum LinkError {
+    #[error("its ranks were ended while the node could not be reached")]
+    Forgotten,
+    #[error("its ranks could not be reached for {} s: {}", .0.as_secs(), .1)]
+    Unreachable(Duration, io::Error),
+}
+
 /// The sending half. What is sent without a connection goes out with the next one.
 #[derive(Clone, Default)]
 pub struct Link(Arc<Mutex<Shared>>);
@@ -69,8 +78,8 @@ impl Link {
 }
 
 impl Incoming {
-    /// The launcher's next message. An error is the reason why no further one will come.
-    pub fn next(&mut self) -> Result<FromRanks, String> {
+    /// Waits for the launcher's next message, and reconnects if necessary. An error is final.
+    pub fn next(&mut self) -> Result<FromRanks, LinkError> {
         let mut broken_since = None;
         loop {
             match self.read() {
@@ -84,15 +93,12 @@ impl Incoming {
                     }
                     return Ok(message);
                 }
-                Ok(None) => return Err("its ranks were ended while the node could not be reached".into()),
+                Ok(None) => return Err(LinkError::Forgotten),
                 Err(error) => {
                     self.disconnect();
                     let waited = broken_since.get_or_insert_with(Instant::now).elapsed();
                     if waited > RECONNECT_LIMIT && !self.route.is_in_job {
-                        return Err(format!(
-                            "its ranks could not be reached for {} s: {error}",
-                            waited.as_secs()
-                        ));
+                        return Err(LinkError::Unreachable(waited, error));
                     }
                     std::thread::sleep(PAUSE);
                 }

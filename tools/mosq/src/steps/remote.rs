@@ -75,7 +75,7 @@ pub fn start(route: Route, step: &Step, sinks: Vec<[Sink; 2]>, events: Sender<Ev
                     }
                 }
                 Ok(FromRanks::Refused(why)) => break (1, why),
-                Err(why) => break (api::LOST, why),
+                Err(error) => break (api::LOST, error.to_string()),
             }
         };
         let ranks = running.into_keys().collect();
