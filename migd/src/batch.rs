@@ -10,6 +10,7 @@ use crate::services::leases;
 use crate::{Daemon, addresses, rehoming, shepherds};
 use api::{Request, Response};
 use cluster_key::preamble::PreambleKind;
+use loadsched::services::Standing;
 use machine::scopes::Scope;
 use nix::libc;
 use nix::unistd::{Gid, User, getgrouplist};
@@ -36,11 +37,11 @@ const MAX_ALL: usize = 8192;
 /// How long a user's name and groups are used again.
 const ACCOUNT_KEPT: Duration = Duration::from_secs(10);
 
-/// Starts the queue's part of the daemon.
-pub fn start(daemon: &Arc<Daemon>) -> anyhow::Result<()> {
+/// Starts the queue's part of the daemon. `key` protects its database.
+pub fn start(daemon: &Arc<Daemon>, key: &[u8; 32]) -> anyhow::Result<()> {
     let listener = server::bind(&queue_api::client::socket_beside(&daemon.config.socket))?;
     let gateway =
-        daemon.queue.get_or_init(|| Gateway::start(daemon.config.clone(), Arc::new(Link::new(daemon))));
+        daemon.queue.get_or_init(|| Gateway::start(daemon.config.clone(), key, Arc::new(Link::new(daemon))));
     tokio::spawn(accept(Arc::clone(gateway), listener));
     Ok(())
 }
@@ -119,7 +120,9 @@ impl Cluster for Link {
         let is_joining = known.is_empty()
             && up.len() == 1
             && state.members.seeds().iter().any(|seed| *seed != daemon.address.to_string());
-        Members { known: up.len() + down + usize::from(is_joining), up }
+        let standing = state.services.leases.standing(&state.members, &daemon.config.name);
+        let standing = if is_joining { Standing::OtherHalf } else { standing };
+        Members { known: up.len() + down + usize::from(is_joining), up, standing }
     }
 
     fn dial(&self, address: SocketAddr) -> Later<'_, io::Result<Stream>> {
@@ -181,8 +184,9 @@ impl Cluster for Link {
                 classes: own.classes,
                 is_draining: own.draining,
                 takes_guests: !own.blocked,
+                ..Offer::default()
             },
-            is_isolated: members.up.len() * 2 < members.known,
+            is_isolated: members.standing == Standing::Minority,
             processes: followed.collect(),
             lost: state.jobs.lost().map(|process| process.pid).collect(),
             gpus,
@@ -222,6 +226,10 @@ impl Cluster for Link {
 
     fn set_table(&self, table: Table) {
         self.daemon.services().table.send_replace(table);
+    }
+
+    fn table(&self) -> Table {
+        self.daemon.services().table.borrow().clone()
     }
 
     fn proxy(&self) -> tokio::sync::watch::Receiver<ProxyState> {

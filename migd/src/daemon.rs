@@ -39,11 +39,21 @@ const EVACUATION_LIMIT: Duration = Duration::from_mins(10);
 /// # Errors
 /// A setting that cannot be used, with its line, or any other reason why the daemon cannot start.
 pub fn main(flags: Settings, file: Option<PathBuf>) -> anyhow::Result<()> {
-    let read = move || anyhow::Ok(flags.clone().over(Settings::from_file(file.as_deref())?).resolve()?);
+    let read = move || {
+        let settings = Settings::from_file(file.as_deref())?;
+        if settings.close_file(file.as_deref())? {
+            tracing::warn!(
+                "others could read the database's password in the settings file, which is closed now; change it"
+            );
+        }
+        anyhow::Ok(flags.clone().over(settings).resolve()?)
+    };
     let config = read()?;
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .worker_threads(2)
         .max_blocking_threads(16)
+        // One of these can get a PID that was chosen for a job, which then waits for its end.
+        .thread_keep_alive(Duration::from_millis(200))
         .enable_all()
         .build()
         .context("no runtime for the daemon")?;
@@ -116,7 +126,7 @@ async fn serve(config: Config, read_settings: ReadSettings) -> anyhow::Result<()
     registry::restore(&daemon);
     sampler::start(&daemon)?;
     find_shepherds(&daemon);
-    batch::start(&daemon)?;
+    batch::start(&daemon, &key.derive("the queue's database")?)?;
     traffic::start(&daemon)?;
     services::start(&daemon);
     tokio::spawn(port::run(Arc::clone(&daemon), listener, key.server_config()?.into(), key.welcome()?));
@@ -203,6 +213,7 @@ async fn stop(daemon: &Arc<Daemon>, is_for_good: bool) {
     if is_for_good {
         services::proxy::retire(daemon).await;
     }
+    services::leases::stop(daemon).await;
     let (done, told) = oneshot::channel();
     if daemon.membership.try_send(membership::Input::Leave(done)).is_ok() {
         let _ = tokio::time::timeout(Duration::from_secs(1), told).await;

@@ -180,7 +180,7 @@ impl State {
             homes: Homes::default(),
             adoptions: Adoptions::default(),
             claims: Arc::new(Claims::load(&config.state_dir)),
-            services: Arc::new(Services::load(&config.state_dir)),
+            services: Arc::new(Services::load(&config.state_dir, &config.name)),
             events: Events::new(&config.name),
             policy: Policy::default(),
         })

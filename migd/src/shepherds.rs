@@ -5,6 +5,7 @@
 
 use api::MAX_LINE;
 use linux::fd::{events_now, pidfd_open};
+use linux::next_pid::unchosen;
 use migration::fork_server::ForkServer;
 use migration::host::SESSION_FD;
 use nix::spawn::{PosixSpawnAttr, PosixSpawnFileActions, posix_spawn};
@@ -112,7 +113,8 @@ pub fn spawn(words: &[&str], session: Option<&TcpStream>) -> io::Result<i32> {
     let mut attributes = PosixSpawnAttr::init()?;
     attributes.set_sigmask(&SigSet::empty())?;
     attributes.set_flags(nix::spawn::PosixSpawnFlags::POSIX_SPAWN_SETSIGMASK)?;
-    let pid = posix_spawn(c"/proc/self/exe", &actions, &attributes, &words, &environment)?.as_raw();
+    let pid =
+        unchosen(|| posix_spawn(c"/proc/self/exe", &actions, &attributes, &words, &environment))?.as_raw();
     reap(pid)?;
     Ok(pid)
 }
@@ -124,7 +126,7 @@ fn reap(pid: i32) -> io::Result<()> {
         Ok(WaitStatus::Exited(_, 0)) => {}
         status => tracing::error!(%pid, ?status, "a shepherd ended badly"),
     };
-    std::thread::Builder::new().name(name).stack_size(64 << 10).spawn(wait).map(drop)
+    unchosen(|| std::thread::Builder::new().name(name).stack_size(64 << 10).spawn(wait)).map(drop)
 }
 
 /// Connects to a new shepherd as soon as it listens.

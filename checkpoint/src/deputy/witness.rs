@@ -117,6 +117,11 @@ impl Witness {
         }
     }
 
+    /// The parked process, which is no witness any more.
+    pub fn into_parked(self) -> Deputy {
+        self.parked
+    }
+
     /// Ends the witness, and waits for that.
     pub fn end(self) {
         if !self.is_dead {

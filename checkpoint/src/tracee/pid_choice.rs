@@ -35,12 +35,16 @@ impl Tracee {
 
     /// Repeats `attempt` until it has a result. It makes one task, and ends that again unless it has the number `pid` in
     /// its own PID namespace.
-    pub fn retry_for_pid<T, E>(
+    pub fn retry_for_pid<T, E: From<TraceeError>>(
         &mut self,
         pid: i32,
         mut attempt: impl FnMut(&mut Tracee) -> Result<Option<T>, E>,
     ) -> Result<Option<T>, E> {
         let namespace = PidNamespace::of(self.pid());
+        if namespace.is_ours() && next_pid::open_counter().is_err() {
+            let what = "its number cannot be chosen, as /proc/sys/kernel/ns_last_pid cannot be written";
+            return Err(TraceeError::Unfit { pid, what }.into());
+        }
         for _ in 0..TRIES {
             if namespace.is_in_use(pid) {
                 std::thread::sleep(PAUSE);

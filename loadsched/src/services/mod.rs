@@ -2,8 +2,12 @@
 //! twice.
 
 mod lease;
+#[cfg(test)]
+mod simulation;
+mod votes;
 
-pub use lease::{LEASE_MS, Ledger, is_quorum};
+pub use lease::{Claim, LEASE_MS, Ledger, is_quorum};
+pub use votes::{Ballot, Standing, Votes};
 
 /// A node is crowded if a thread gets less than this part of a CPU there, and free from that part on.
 const CROWDED: f64 = 0.5;

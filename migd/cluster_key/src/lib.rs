@@ -216,6 +216,14 @@ impl ClusterKey {
         Ok(ClusterKey { text, root, leaf: leaf.der().clone(), leaf_key })
     }
 
+    /// A key for one purpose, which is the same on all members and tells nothing of the cluster key.
+    pub fn derive(&self, purpose: &str) -> Result<[u8; 32], KeyError> {
+        let (_, authority) = parse(Path::new("the cluster key"), &self.text)?;
+        let key = aws_lc_rs::hmac::Key::new(aws_lc_rs::hmac::HMAC_SHA256, authority.serialized_der());
+        let derived = aws_lc_rs::hmac::sign(&key, purpose.as_bytes());
+        Ok(derived.as_ref().try_into().expect("SHA-256 has 32 bytes"))
+    }
+
     fn roots(&self) -> Result<Arc<RootCertStore>, KeyError> {
         let mut roots = RootCertStore::empty();
         roots.add(self.root.clone())?;

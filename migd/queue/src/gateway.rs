@@ -8,12 +8,13 @@
 use crate::launcher_link::LauncherLink;
 use crate::link::{self, Caller, Owner, Stream};
 use crate::server::{Dial, Handle};
-use crate::store::Location;
+use crate::store::{Database, Location, Lock, Seal};
 use crate::{Cluster, Runs, error};
 use anyhow::{Context, Result, anyhow, bail};
 use api::{ApiError, ErrorKind};
-use queue_api::Opening;
+use loadsched::services::Standing;
 use queue_api::step::{FromCommand, StepCall};
+use queue_api::{Opened, Opening};
 use serde::{Deserialize, Serialize};
 use setup::config::Config;
 use std::io;
@@ -27,7 +28,11 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 
 /// How long a user waits for a server that does not answer, as at its restart.
-const SERVER_LIMIT: Duration = Duration::from_secs(15);
+const SERVER_LIMIT: Duration = Duration::from_secs(13);
+/// How long the user waits without being told why.
+const SILENT_LIMIT: Duration = Duration::from_secs(2);
+/// How long a node that has stopped serving leaves PostgreSQL's lock to the others, if it is cut off from them.
+const YIELD_FOR: Duration = Duration::from_secs(3);
 /// How long a node may take to answer, and a user to say what is wanted.
 const ANSWER_LIMIT: Duration = Duration::from_secs(5);
 const UNREACHED: &str = "the queue cannot be reached";
@@ -44,41 +49,51 @@ enum Hail {
     Who,
 }
 
+/// This node's part in serving the queue.
+enum Role {
+    None,
+    /// It waits for PostgreSQL's lock.
+    Standby(Lock),
+    Server(Handle),
+}
+
 /// See the module.
 pub struct Gateway {
     config: Config,
     cluster: Arc<dyn Cluster>,
     launcher: LauncherLink,
-    handle: Mutex<Option<Handle>>,
+    seal: Seal,
+    role: Mutex<Role>,
     /// The node that has served the queue last.
     server: parking_lot::Mutex<Option<String>>,
 }
 
 impl Gateway {
-    /// Takes up what the queue has had on this node.
-    pub fn start(config: Config, cluster: Arc<dyn Cluster>) -> Arc<Gateway> {
+    /// Takes up what the queue has had on this node. `key` protects the database, and is the same on all nodes.
+    pub fn start(config: Config, key: &[u8; 32], cluster: Arc<dyn Cluster>) -> Arc<Gateway> {
         let remembered = std::fs::read_to_string(config.state_dir.join("queue/server"))
             .ok()
             .filter(|name| !name.is_empty());
         let server = config.queue.node.clone().filter(|_| config.queue.database.is_none()).or(remembered);
         let launcher = LauncherLink::new(&config, Arc::clone(&cluster));
-        let gateway =
-            Arc::new(Gateway { config, cluster, launcher, handle: Mutex::default(), server: server.into() });
-        tokio::spawn(Arc::clone(&gateway).resume());
+        let (seal, role) = (Seal::new(key), Mutex::new(Role::None));
+        let gateway = Arc::new(Gateway { config, cluster, launcher, seal, role, server: server.into() });
+        let own = Arc::clone(&gateway);
+        tokio::spawn(async move { tokio::join!(own.launcher.keep_alive(), own.keep_server()) });
         gateway
     }
 
-    async fn resume(self: Arc<Self>) {
-        self.launcher.find_again().await;
-        let (has_postgres, mut last_failure) = (self.config.queue.database.is_some(), String::new());
-        while has_postgres || (self.file().exists() && self.is_server()) {
-            match self.handle().await.map_err(|error| format!("{error:#}")) {
-                Ok(_) if !has_postgres => return,
-                Err(failure) if failure != last_failure => {
+    /// Starts the server whenever this node is to have it, and it does not run.
+    async fn keep_server(self: &Arc<Self>) {
+        let (has_postgres, mut last_failure) = (self.config.queue.database.is_some(), None);
+        let has_file = self.file().exists();
+        loop {
+            if has_postgres || self.is_server() && (has_file || self.is_used()) {
+                let failure = self.handle().await.err().map(|error| format!("{error:#}"));
+                if failure.is_some() && failure != last_failure {
                     tracing::error!(failure, "the queue's database cannot be used");
-                    last_failure = failure;
                 }
-                _ => {}
+                last_failure = failure;
             }
             sleep(Duration::from_secs(1)).await;
         }
@@ -114,24 +129,50 @@ impl Gateway {
 
     /// The server of this node, which is started if it may be. `None`: another node serves the queue.
     async fn handle(self: &Arc<Self>) -> Result<Option<Handle>> {
-        let mut handle = self.handle.lock().await;
-        if !handle.as_ref().is_some_and(Handle::lives) {
-            let location = match &self.config.queue.database {
-                Some(url) => Location::Postgres(url.clone()),
-                None if self.is_server() => {
-                    self.remember(&self.config.name).map(|()| Location::File(self.file()))?
-                }
-                None => return Ok(None),
-            };
-            let gateway = Arc::clone(self);
-            let dial: Dial = Arc::new(move |node, caller| {
-                let gateway = Arc::clone(&gateway);
-                Box::pin(async move { gateway.to_launcher(&node, caller).await })
-            });
-            *handle = Handle::start(&self.config, Arc::clone(&self.cluster), dial, location).await?;
-            handle.iter().try_for_each(|_| self.remember(&self.config.name))?;
+        let mut role = self.role.lock().await;
+        if let Role::Server(handle) = &*role
+            && handle.lives()
+        {
+            return Ok(Some(handle.clone()));
         }
-        Ok(handle.clone())
+        let (location, lock) = match &self.config.queue.database {
+            Some(url) => {
+                let mut lock = match std::mem::replace(&mut *role, Role::None) {
+                    Role::Standby(lock) => lock,
+                    Role::Server(_) if self.cluster.members().standing == Standing::Minority => {
+                        sleep(YIELD_FOR).await;
+                        return Ok(None);
+                    }
+                    Role::Server(_) | Role::None => Lock::connect(url).await?,
+                };
+                if !lock.try_take(self.misses_server()).await? {
+                    *role = Role::Standby(lock);
+                    return Ok(None);
+                }
+                (Location::Postgres(url.clone()), Some(lock))
+            }
+            None if self.is_server() => {
+                (self.remember(&self.config.name).map(|()| Location::File(self.file()))?, None)
+            }
+            None => return Ok(None),
+        };
+        let gateway = Arc::clone(self);
+        let dial: Dial = Arc::new(move |node, caller| {
+            let gateway = Arc::clone(&gateway);
+            Box::pin(async move { gateway.to_launcher(&node, caller).await })
+        });
+        let database = Database { location, seal: self.seal.clone() };
+        let handle = Handle::start(&self.config, Arc::clone(&self.cluster), dial, database, lock).await?;
+        *role = Role::Server(handle.clone());
+        self.remember(&self.config.name)?;
+        Ok(Some(handle))
+    }
+
+    /// Whether this node is with the majority, and the last server is not.
+    fn misses_server(&self) -> bool {
+        let (members, server) = (self.cluster.members(), self.server.lock().clone());
+        members.standing == Standing::Majority
+            && members.up.iter().all(|(name, _)| Some(name) != server.as_ref())
     }
 
     /// Connects to another daemon. Returns also its answer.
@@ -184,6 +225,29 @@ impl Gateway {
         Ok(Box::new(ours))
     }
 
+    /// Tries to connect a user with the server for a while, and tells the user's command why that takes long.
+    async fn await_server(self: &Arc<Self>, owner: &Owner, command: &mut Stream) -> Result<Stream> {
+        let (begun, mut is_told) = (Instant::now(), false);
+        let mut failure =
+            anyhow!("its database or its node has not answered for {} s", SERVER_LIMIT.as_secs());
+        loop {
+            // A server that is starting has to go on with that.
+            let (gateway, owner) = (Arc::clone(self), owner.clone());
+            let attempt = tokio::spawn(async move { gateway.connect(&owner).await });
+            failure = match tokio::time::timeout_at(begun + SERVER_LIMIT, attempt).await {
+                Ok(attempt) => match attempt? {
+                    Err(failure) if begun.elapsed() + PAUSE < SERVER_LIMIT => failure,
+                    opened => return opened,
+                },
+                Err(_) => return Err(failure),
+            };
+            if begun.elapsed() > SILENT_LIMIT && !std::mem::replace(&mut is_told, true) {
+                link::write(command, &Ok::<_, ApiError>(Opened::NotYet(format!("{failure:#}")))).await?;
+            }
+            sleep(PAUSE).await;
+        }
+    }
+
     /// Connects to the launcher of any node.
     async fn to_launcher(&self, node: &str, caller: Caller) -> Result<Stream> {
         match node == self.config.name {
@@ -194,7 +258,6 @@ impl Gateway {
 
     /// Serves a command of a user of this node.
     pub async fn serve_user(self: &Arc<Self>, mut stream: Stream, owner: Owner) -> Result<()> {
-        let deadline = Instant::now() + SERVER_LIMIT;
         let opening = timeout(ANSWER_LIMIT, link::read(&mut stream)).await??;
         let (opened, what) = match &opening {
             Opening::Launcher(node) => {
@@ -210,12 +273,14 @@ impl Gateway {
                 return Ok(link::write(&mut stream, &Err::<(), _>(unused)).await?);
             }
             Opening::ServerIfUsed => (self.connect(&owner).await, UNREACHED),
-            Opening::Server => loop {
-                match self.connect(&owner).await {
-                    Err(_) if Instant::now() < deadline => sleep(PAUSE).await,
-                    opened => break (opened, UNREACHED),
-                }
-            },
+            Opening::Server => (self.await_server(&owner, &mut stream).await, UNREACHED),
+            Opening::OwnRoutes => {
+                link::write(&mut stream, &Ok::<_, ApiError>(Opened::Ready)).await?;
+                let proxy = self.cluster.proxy().borrow().clone();
+                let listing =
+                    self.cluster.table().listing(&self.cluster.members(), (self.config.name.clone(), proxy));
+                return Ok(link::write(&mut stream, &listing).await?);
+            }
         };
         let failed = |why: &anyhow::Error| {
             error(
@@ -225,7 +290,7 @@ impl Gateway {
                 "see `mosctl nodes`, and try again; jobs that run go on",
             )
         };
-        link::write(&mut stream, &opened.as_ref().map(drop).map_err(failed) as &Result<(), ApiError>).await?;
+        link::write(&mut stream, &opened.as_ref().map(|_| Opened::Ready).map_err(failed)).await?;
         if let Opening::Launcher(_) = opening {
             return Ok(relay_step(stream, opened?).await?);
         }

@@ -16,6 +16,8 @@ use tokio::time::{Instant, sleep};
 const START_LIMIT: Duration = Duration::from_secs(3);
 /// How often the launcher is named to the watcher again, which may have been killed.
 const FOLLOW_EVERY: Duration = Duration::from_secs(10);
+/// How soon a launcher that was killed is replaced.
+const LOOK_EVERY: Duration = Duration::from_secs(1);
 
 pub struct LauncherLink {
     cluster: Arc<dyn Cluster>,
@@ -27,16 +29,24 @@ pub struct LauncherLink {
     pulses: Mutex<Option<JoinHandle<()>>>,
 }
 
+/// The folder for what the launcher has to remember. It is not the queue's, which the administrator may move aside or to another node.
+pub fn state_of(config: &Config) -> PathBuf {
+    config.state_dir.join("launcher")
+}
+
 impl LauncherLink {
     pub fn new(config: &Config, cluster: Arc<dyn Cluster>) -> LauncherLink {
-        let socket = config.run_dir.join("launcher-2");
-        let arguments = vec![
+        let socket = config.run_dir.join("launcher-3");
+        let mut arguments = vec![
             format!("--socket={}", socket.display()),
             format!("--node={}", config.name),
             format!("--images={}", config.state_dir.join("queue/images").display()),
+            format!("--state={}", state_of(config).display()),
+            format!("--transfer-limit-ms={}", config.queue.transfer_limit.as_millis()),
             format!("--node-timeout-ms={}", config.queue.node_timeout.as_millis()),
             format!("--kill-wait-ms={}", config.queue.kill_wait.as_millis()),
         ];
+        arguments.extend(config.shared.iter().map(|folder| format!("--shared={}", folder.display())));
         LauncherLink { cluster, socket, arguments, pulses: Mutex::default() }
     }
 
@@ -44,13 +54,19 @@ impl LauncherLink {
         Runs { socket: self.socket.clone(), cluster: Arc::clone(&self.cluster) }
     }
 
-    /// Takes up the launcher of an earlier daemon, if there is one.
-    pub async fn find_again(&self) {
-        if let Ok(stream) = UnixStream::connect(&self.socket).await {
-            self.pulses
-                .lock()
-                .await
-                .get_or_insert_with(|| tokio::spawn(serve(Arc::clone(&self.cluster), stream)));
+    /// Takes up the launcher of an earlier daemon. One that was killed has left its socket, and is replaced at once: its successor
+    /// ends its runs, which would otherwise go on without time limits and leases.
+    pub async fn keep_alive(&self) {
+        loop {
+            let mut pulses = self.pulses.lock().await;
+            if self.socket.exists() && pulses.as_ref().is_none_or(JoinHandle::is_finished) {
+                match self.start().await {
+                    Ok(stream) => *pulses = Some(tokio::spawn(serve(Arc::clone(&self.cluster), stream))),
+                    Err(error) => tracing::debug!(%error, "the launcher is not replaced"),
+                }
+            }
+            drop(pulses);
+            sleep(LOOK_EVERY).await;
         }
     }
 

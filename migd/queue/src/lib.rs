@@ -18,7 +18,9 @@ pub mod launcher;
 mod launcher_link;
 mod link;
 mod server;
+mod shared_folders;
 mod store;
+pub mod transfers;
 
 pub use evacuation::{Hold, Runs};
 pub use gateway::Gateway;
@@ -43,6 +45,8 @@ pub struct Members {
     pub up: Vec<(String, SocketAddr)>,
     /// The number of all.
     pub known: usize,
+    /// How those that are up stand to the others.
+    pub standing: loadsched::services::Standing,
 }
 
 /// What the queue needs of a daemon.
@@ -83,6 +87,8 @@ pub trait Cluster: Send + Sync {
     fn rehome(self: Arc<Self>, serial: u64) -> Later<'static, ()>;
     /// Has this node's proxy follow a table.
     fn set_table(&self, table: Table);
+    /// The table that it follows.
+    fn table(&self) -> Table;
     /// The state of that proxy.
     fn proxy(&self) -> tokio::sync::watch::Receiver<ProxyState>;
 }

@@ -3,9 +3,12 @@
 //! The server connects to the launcher of each node, through that node's daemon. A launcher keeps the end of a run until the server
 //! has it on disk, and tells all that it has when a server connects. So either side can die at any moment.
 
+pub use loadsched::services::Claim;
+
 use crate::gpus::NodeGpus;
+use crate::shared_folders::Backing;
 use queue_api::gpus::{GpuEntry, GpuUse};
-use queue_api::services::{Health, ProxyState, Route, ServiceSpec};
+use queue_api::services::{CopyEntry, Health, Listing, ProxyState, Route, ServiceEntry, ServiceSpec};
 use queue_api::{Exit, Launch, Placement, Spec, StepEntry, frame};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -143,6 +146,31 @@ pub struct Offer {
     pub is_draining: bool,
     /// It takes guests.
     pub takes_guests: bool,
+    /// Why it cannot start jobs.
+    pub trouble: Option<String>,
+    /// What it has at the paths of the shared folders.
+    pub folders: BTreeMap<std::path::PathBuf, Backing>,
+}
+
+/// How far the queue's database had got. Each node keeps the last one, by which a server knows a database that is empty or old.
+/// This is stored as JSON.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Mark {
+    /// Tells the queues of clusters with different keys apart.
+    pub cluster: String,
+    /// See [`crate::store::records::Meta`] for this and the others.
+    pub epoch: u64,
+    pub numbers_below: u64,
+    pub changes: u64,
+}
+
+/// What a launcher knows of a run, for a server whose database lacks it.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct Description {
+    pub work: Work,
+    /// For the copy of a service, also the service's routes.
+    pub duty: Option<(Duty, Vec<Route>)>,
 }
 
 /// A process of this home that the daemon follows.
@@ -198,19 +226,8 @@ pub enum ToDaemon {
     Table(Table),
 }
 
-/// A request for the lease of a copy: see [`loadsched::services::Ledger::ask`].
-#[derive(Debug, Clone, Serialize, Deserialize)]
-pub struct Claim {
-    /// The copy.
-    pub name: String,
-    /// Its start.
-    pub start: Serial,
-    /// An earlier start that has ended.
-    pub ended: Option<Serial>,
-}
-
 /// What makes a run the copy of a service.
-#[derive(Debug, Serialize, Deserialize)]
+#[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct Duty {
     pub service: ServiceSpec,
     pub number: u32,
@@ -232,6 +249,33 @@ pub struct Table {
     pub pools: BTreeMap<String, Pool>,
 }
 
+impl Table {
+    /// What a node can tell of services without the server: its routes, and the copies to which they lead.
+    pub fn listing(self, members: &crate::Members, proxy: (String, ProxyState)) -> Listing {
+        let copy = |(number, (endpoint, weight)): (u32, (SocketAddr, u32))| CopyEntry {
+            number,
+            state: Health::Healthy,
+            node: members
+                .up
+                .iter()
+                .find(|(_, address)| address.ip() == endpoint.ip())
+                .map(|(name, _)| name.clone()),
+            endpoint: Some(endpoint),
+            weight,
+            ..CopyEntry::default()
+        };
+        let service = |(name, pool): (String, Pool)| ServiceEntry {
+            name,
+            user: "-".into(),
+            wanted: pool.weights.len() as u32,
+            copies: (1..).zip(pool.weights).map(copy).collect(),
+            ..ServiceEntry::default()
+        };
+        let services = self.pools.into_iter().map(service).collect();
+        Listing { services, routes: self.routes, proxies: [proxy].into(), version: self.version }
+    }
+}
+
 /// The copies of a service that get requests.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Pool {
@@ -251,7 +295,7 @@ pub struct CpuQuota {
 }
 
 /// What all tasks of a job have in common.
-#[derive(Debug, Serialize, Deserialize)]
+#[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct Work {
     pub spec: Spec,
     pub launch: Launch,
@@ -290,6 +334,19 @@ pub enum Order {
     /// The run that is started or expected next is a copy of a service.
     Duty(Box<Duty>),
     Table(Table),
+    Mark(Mark),
+    /// Asks for [`Report::Described`].
+    Describe(Serial),
+    Copy(Serial, CopyOrder),
+}
+
+/// An order that the copy of a service follows at once, whatever its run is doing.
+#[derive(Debug, Serialize, Deserialize)]
+pub enum CopyOrder {
+    /// A new [`Duty::claim`].
+    Lease(Option<Claim>),
+    /// Its end does not wait for transfers.
+    Hurry,
 }
 
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -325,13 +382,15 @@ pub enum RunOrder {
 #[derive(Debug, Serialize, Deserialize)]
 pub enum Report {
     /// The first one: all that the launcher has.
-    Hello(Offer, Vec<Held>),
+    Hello(Offer, Vec<Held>, Mark),
     /// This comes each second, with the memory that runs use.
     Alive(Offer, Vec<(Serial, u64)>),
     Run(Serial, RunReport),
     /// Asks the server to answer behind all that it has ordered so far.
     Echo,
     Proxy(ProxyState),
+    /// Absent: the run has ended before the launcher's start.
+    Described(Serial, Option<Box<Description>>),
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -351,13 +410,23 @@ pub enum RunReport {
     Stayed(Serial),
     /// It was expected, and runs here now.
     Arrived,
-    /// The state of a copy, and the mean number of its threads that want a CPU. This comes at each change, and each second.
-    Health(Health, f64),
+    /// The state of a copy. This comes at each change, and each second.
+    Health(CopyState),
     /// See [`Caller::Replace`]. A refusal is a [`RunOrder::Rehome`].
     Unwanted,
 }
 
-/// A run that a launcher has.
+/// See [`RunReport::Health`].
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+pub struct CopyState {
+    pub health: Health,
+    /// The mean number of its threads that want a CPU.
+    pub runnable: f64,
+    /// It runs only with a lease.
+    pub has_claim: bool,
+}
+
+/// A run that a launcher has. Those that have ended are stored as JSON.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct Held {
     /// Its shares are those of the present.
@@ -383,9 +452,11 @@ pub struct End {
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Cause {
-    /// Its program has ended, or could not be started.
+    /// Its program has ended.
     #[default]
     Exited,
+    /// Its folder, a file of its streams or its program cannot be used. That is the job's fault, unless the node lacks a shared folder.
+    NotStarted,
     Stopped,
     Parked,
     TimeLimit,

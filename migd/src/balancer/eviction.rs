@@ -53,6 +53,7 @@ struct Order {
 /// Carries out `mosctl drain`: all guests leave, and none comes. The node takes no guests after the deadline either.
 pub async fn drain(daemon: &Arc<Daemon>, deadline: Option<Duration>) -> Result<(), ApiError> {
     let saved = switches::order(daemon, |switches| switches.draining = true).await;
+    tell_queue(daemon).await;
     empty(daemon, Whereto::Anywhere, deadline).await.and(saved)
 }
 
@@ -99,7 +100,7 @@ pub async fn keep_to_limit(daemon: Arc<Daemon>) {
 }
 
 /// The memory in the files of memfd_create(2) that these processes have open, as far as they have not mapped it.
-fn unmapped_bytes(pids: &[i32]) -> u64 {
+pub fn unmapped_bytes(pids: &[i32]) -> u64 {
     let links = pids.iter().flat_map(|pid| std::fs::read_dir(format!("/proc/{pid}/fd"))).flatten().flatten();
     let is_memory = |link: &PathBuf| {
         std::fs::read_link(link).is_ok_and(|to| to.as_os_str().as_encoded_bytes().starts_with(b"/memfd:"))
@@ -112,7 +113,16 @@ fn unmapped_bytes(pids: &[i32]) -> u64 {
 
 /// Lets guests come again.
 pub async fn undrain(daemon: &Arc<Daemon>) -> Result<(), ApiError> {
-    switches::order(daemon, |switches| switches.draining = false).await
+    let saved = switches::order(daemon, |switches| switches.draining = false).await;
+    tell_queue(daemon).await;
+    saved
+}
+
+/// Returns when the queue's server knows whether this node is drained, if there is a server.
+async fn tell_queue(daemon: &Daemon) {
+    if let Some(queue) = daemon.queue.get() {
+        let _ = tokio::time::timeout(GRACE, queue.runs().list()).await;
+    }
 }
 
 /// Asks another node to drain itself, or to undo that.

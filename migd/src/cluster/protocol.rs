@@ -58,6 +58,8 @@ pub enum PeerMessage {
     Answer { id: u64, answer: Answer },
     /// The addresses of routes that the sender has, and those that it has just given up.
     Floating { held: Vec<IpAddr>, released: Vec<IpAddr> },
+    /// The names of the votes that the sender has, if these are not just its own or have changed.
+    Votes(BTreeSet<String>),
 }
 
 /// A question from one daemon to another.
@@ -108,6 +110,10 @@ pub enum Question {
     ReleaseAddress(IpAddr),
     /// Asks for the node's part of a lease.
     Lease(queue::Claim),
+    /// Hands a vote to the node.
+    TakeVote(loadsched::services::Ballot),
+    /// Asks the node to hand the sender's own vote back, if it has that.
+    ReturnVote,
 }
 
 /// What a node knows of an address.
@@ -223,6 +229,8 @@ pub enum Answer {
         kind: String,
         reason: String,
     },
+    /// The names of the votes that agree to a lease, or that are handed back.
+    Votes(BTreeSet<String>),
     /// The answer to [`Question::Relay`]: JSON, compressed with zstd.
     Relayed(Vec<u8>),
     /// The node meets the needs of a guest, and takes it if that was asked.

@@ -34,7 +34,7 @@ pub async fn prepare(daemon: &Arc<Daemon>, wish: &Wish, what: &str) -> Result<(T
             wish.cause == Cause::User || spec.is_some_and(|spec| names::is_named(&state, spec, &wish.to));
         (process.place.node().to_string(), load, process.cpu.total_ms(), wanted, is_named)
     };
-    let (mut bytes, mut is_plain) = (load.apart_bytes, false);
+    let (mut bytes, mut unmapped, mut is_plain) = (load.apart_bytes, 0, false);
     // The shepherd of a vacant sandbox looks by itself, while the host works. A blocker costs that sandbox.
     let is_left_to_shepherd = wish.cause == Cause::Placement
         && wish.manner.stop
@@ -54,6 +54,11 @@ pub async fn prepare(daemon: &Arc<Daemon>, wish: &Wish, what: &str) -> Result<(T
                 ));
             }
             return Err(not_migratable(what, found.explanation.blockers));
+        }
+        if !is_plain {
+            let pid = wish.pid;
+            let count = move || crate::balancer::eviction::unmapped_bytes(&tree::descendants(pid));
+            unmapped = tokio::task::spawn_blocking(count).await.unwrap_or(0);
         }
         if matches!(wish.cause, Cause::Balancer | Cause::Placement) {
             talks::check(daemon.units, &found)
@@ -79,7 +84,7 @@ pub async fn prepare(daemon: &Arc<Daemon>, wish: &Wish, what: &str) -> Result<(T
         home: daemon.config.name.clone(),
         pid: wish.pid,
         // The memory that the owner has declared counts before the process uses it.
-        bytes: bytes.max(wanted),
+        bytes: (bytes + unmapped).max(wanted),
         declared: Declared { job, bytes: wanted, quota },
         worked_ms,
         needs,
@@ -91,7 +96,7 @@ pub async fn prepare(daemon: &Arc<Daemon>, wish: &Wish, what: &str) -> Result<(T
     }
     let ask = |coming| daemon.peers.ask(address, Question::PrepareGuest(Box::new(coming)), ASK_LIMIT);
     let mut answer = ask(coming.clone()).await;
-    let least = load.once(bytes).max(wanted);
+    let least = (load.once(bytes) + unmapped).max(wanted);
     let is_too_large = matches!(&answer, Ok(Answer::Refused { kind, .. }) if kind == admission::LIMITED);
     if is_too_large && least < coming.bytes && !wish.manner.stop {
         answer = ask(Coming { bytes: least, ..coming }).await;

@@ -5,6 +5,7 @@ use crate::balancer::eviction;
 use crate::cluster::protocol::{Answer, Question};
 use crate::guests::admission::{self, needs};
 use crate::rehoming::{arriving, caches};
+use crate::services::leases;
 use crate::{Daemon, addresses};
 use api::ApiError;
 use std::sync::Arc;
@@ -32,7 +33,9 @@ pub async fn answer(daemon: &Arc<Daemon>, from: &str, question: Question) -> Ans
             daemon.claims().release(ip, from);
             Answer::Ok
         }
-        Question::Lease(claim) => crate::services::leases::answer(daemon, &claim).await,
+        Question::Lease(claim) => leases::answer(daemon, &claim).await,
+        Question::TakeVote(ballot) => leases::take(daemon, ballot).await,
+        Question::ReturnVote => leases::give_back(daemon, from).await,
         Question::Undrain => drained(eviction::undrain(daemon).await),
     }
 }

@@ -170,6 +170,7 @@ async fn serve_peer(daemon: &Arc<Daemon>, stream: PeerStream) -> io::Result<()> 
             PeerMessage::Floating { held, released } => {
                 crate::services::floating::hear(daemon, &name, held, released)
             }
+            PeerMessage::Votes(votes) => daemon.services().leases.hear(&name, votes),
             PeerMessage::Ask { id, question } => {
                 let permit = Arc::clone(&questions).acquire_owned().await.map_err(io::Error::other)?;
                 let (daemon, answers, from) = (Arc::clone(daemon), answers.clone(), name.clone());

@@ -32,7 +32,7 @@ use crate::cluster::load_gossip;
 use crate::cluster::names::{self, Destination};
 use crate::jobs::lookup;
 use crate::node::users::Caller;
-use crate::services::floating;
+use crate::services::{floating, leases};
 use crate::{Daemon, State};
 use api::jobs::NewHome;
 use api::{ApiError, Blocker, ErrorKind, NodeInfo, Response, error};
@@ -111,7 +111,8 @@ async fn give_all_away(daemon: Arc<Daemon>) -> (Vec<NewHome>, Vec<(String, Strin
     let reason = |number| refused.get(&number).map_or("it has just begun", String::as_str).to_string();
     let jobs =
         living_jobs(daemon).into_iter().map(|(number, label)| (format!("job {label}"), reason(number)));
-    (moved, jobs.chain(kept).chain(lost).chain(staying).collect())
+    let vote = leases::leave(daemon).await.err().map(|why| ("its vote".to_string(), why));
+    (moved, jobs.chain(kept).chain(lost).chain(staying).chain(vote).collect())
 }
 
 /// What has become of the jobs that were to leave.

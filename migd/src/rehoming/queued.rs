@@ -18,7 +18,7 @@ const AT_ONCE: usize = 4;
 const MOST_NODES: usize = 4;
 /// How long the server may take to write down that runs have left or ended.
 const WRITTEN_WITHIN: Duration = Duration::from_secs(30);
-/// How long the copy of a service may wait for its turn to start elsewhere.
+/// How long the copy of a service may wait for its turn to start elsewhere, beyond the time for its transfers.
 const REPLACED_WITHIN: Duration = Duration::from_mins(2);
 /// How long the server may take to hear that a node is open again, as in a rolling reboot.
 const HEARD_WITHIN: Duration = Duration::from_millis(2500);
@@ -104,7 +104,9 @@ async fn leave_or_replace(
     };
     if let Err(Failure::Tied(why) | Failure::Refused(why)) = &outcome {
         tracing::info!(why, "a job of the queue cannot move");
-        let _ = tokio::time::timeout(REPLACED_WITHIN, runs.replace(serial)).await;
+        let _ =
+            tokio::time::timeout(REPLACED_WITHIN + daemon.config.queue.transfer_limit, runs.replace(serial))
+                .await;
     }
     outcome
 }

@@ -7,19 +7,20 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::path::Path;
+use std::time::Duration;
 
 /// The name of a backend's last resort. It is a privileged port that nothing uses, so a request is refused there, and is tried again
 /// until a copy is back. HAProxy pauses between such tries only if the refusal comes from the network.
 pub const WAITING_ROOM: &str = "wait";
 
 /// A copy that refuses, or is silent for 300 ms, costs the client nothing but that time. A request that has reached a copy is never
-/// sent again.
+/// sent again. `LIMIT` stands for the setting `transfer_limit`.
 const DEFAULTS: &str = "
 defaults
   timeout connect 300ms
   timeout queue 10s
-  timeout client 5m
-  timeout server 5m
+  timeout client LIMIT
+  timeout server LIMIT
   timeout tunnel 24d
   timeout http-request 30s
   timeout http-keep-alive 1m
@@ -32,6 +33,11 @@ backend none
   mode http
   http-request return status 404
 ";
+
+/// Adds the client's address to the header that it may have. Many servers read only the first of two such headers.
+const FORWARDED_FOR: &str = "acl is_forwarded req.fhdr(x-forwarded-for) -m found
+  http-request set-header X-Forwarded-For \"%[req.fhdr(x-forwarded-for)], %[src]\" if is_forwarded
+  http-request set-header X-Forwarded-For %[src] unless is_forwarded";
 
 /// The backend for a route's requests.
 pub fn backend(route: &Route) -> String {
@@ -82,7 +88,7 @@ fn frontend(routes: &[&Route], has_ipv6: bool) -> Vec<String> {
     lines.extend(has_ipv6.then(|| format!("  bind [::]:{port} v6only")));
     let own: &[&str] = match protocol {
         Protocol::Http => {
-            &["mode http", "option forwardfor", "option idle-close-on-response", "default_backend none"]
+            &["mode http", FORWARDED_FOR, "option idle-close-on-response", "default_backend none"]
         }
         Protocol::Tls if routes.iter().any(|route| route.host.is_some()) => {
             &["tcp-request inspect-delay 10s", "tcp-request content accept if { req.ssl_hello_type 1 }"]
@@ -117,7 +123,7 @@ impl Shape {
     }
 
     /// The backends with their copies.
-    pub fn backends<'a>(&self, table: &'a Table) -> BTreeMap<String, &'a Pool> {
+    fn backends<'a>(&self, table: &'a Table) -> BTreeMap<String, &'a Pool> {
         self.routes
             .iter()
             .filter_map(|route| Some((backend(route), table.pools.get(&route.service)?)))
@@ -125,13 +131,21 @@ impl Shape {
     }
 
     /// The whole configuration. HAProxy gives up root, and is left with the empty folder `root`.
-    pub fn write(&self, table: &Table, socket: &Path, root: &Path, has_ipv6: bool) -> String {
+    pub fn write(
+        &self,
+        table: &Table,
+        socket: &Path,
+        root: &Path,
+        has_ipv6: bool,
+        transfer_limit: Duration,
+    ) -> String {
         let [socket, root] = [socket, root].map(|path| escaped(path.as_os_str().as_encoded_bytes()));
         let mut lines = vec![
             "# migd writes this file. `mosctl route` changes it.".into(),
             format!("global\n  stats socket unix@{socket} mode 600 level admin expose-fd listeners"),
             format!("  chroot {root}\n  uid 65534\n  gid 65534\n  fd-hard-limit 200000"),
-            DEFAULTS.into(),
+            // HAProxy counts ms in 31 bits.
+            DEFAULTS.replace("LIMIT", &format!("{}s", transfer_limit.as_secs().clamp(1, 24 * 86_400))),
         ];
         let routes = Vec::from_iter(&self.routes);
         lines.extend(
@@ -141,7 +155,8 @@ impl Shape {
         );
         for (name, pool) in self.backends(table) {
             lines.push(format!("backend {name}"));
-            lines.extend(name.starts_with("http:").then(|| "  mode http".into()));
+            // A copy must not count as busy for a client that has given up.
+            lines.extend(name.starts_with("http:").then(|| "  mode http\n  option abortonclose".into()));
             lines.extend(name.starts_with("smtp:").then(|| "  timeout tunnel 15m".into()));
             lines.push(format!("  server {WAITING_ROOM} 127.0.0.1:1 backup"));
             let line = |(at, weight): (&SocketAddr, &u32)| {

@@ -5,7 +5,7 @@
 //! | `proxy` | keeps HAProxy running, and true to the table |
 //! | `config`, `haproxy` | its configuration, and its process and runtime API |
 //! | `floating` | the addresses of routes, which outlive their nodes |
-//! | `leases` | keep a single copy from running twice |
+//! | `leases` | the votes that keep a single copy from running twice, and that decide who is cut off |
 
 mod config;
 pub mod floating;
@@ -27,7 +27,7 @@ const TABLE_FILE: &str = "routes.json";
 pub struct Services {
     pub table: watch::Sender<Table>,
     pub state: watch::Sender<ProxyState>,
-    leases: leases::Leases,
+    pub leases: leases::Leases,
     holders: floating::Holders,
     /// Has the proxy close each client's connection after its next answer.
     shed_clients: Notify,
@@ -36,11 +36,11 @@ pub struct Services {
 }
 
 impl Services {
-    pub fn load(state_dir: &Path) -> Services {
+    pub fn load(state_dir: &Path, node: &str) -> Services {
         Services {
             table: watch::Sender::new(crate::node::load(&state_dir.join(TABLE_FILE)).unwrap_or_default()),
             state: watch::Sender::default(),
-            leases: leases::Leases::load(state_dir),
+            leases: leases::Leases::load(state_dir, node),
             holders: floating::Holders::default(),
             shed_clients: Notify::new(),
             proxy_turn: Mutex::new(()),
@@ -60,5 +60,6 @@ impl Services {
 /// Starts the tasks, which sleep until there is a route.
 pub fn start(daemon: &Arc<Daemon>) {
     tokio::spawn(proxy::run(Arc::clone(daemon)));
+    tokio::spawn(leases::run(Arc::clone(daemon)));
     tokio::spawn(floating::run(Arc::clone(daemon)));
 }

@@ -29,7 +29,7 @@ use std::collections::BTreeSet;
 
 /// The version of everything that daemons and shepherds of two nodes say to each other. Each change of a message raises it.
 /// Nodes of different versions refuse each other.
-pub const VERSION: u32 = 73;
+pub const VERSION: u32 = 74;
 
 /// A message from the home shepherd to a host shepherd.
 #[derive(Debug, Clone, Serialize, Deserialize)]

@@ -38,6 +38,57 @@ cancel_ends_all_descendants() {
   await test ! -e "$(cat tmp)"
 }
 
+escaped_processes_end() {
+  leave='for procs in /sys/fs/cgroup/cgroup.procs /sys/fs/cgroup/*/cgroup.procs; do echo $$ >"$procs"; done 2>/dev/null'
+  echo "$leave; trap 'touch warned' TERM; cat /proc/self/cgroup >left; while :; do sleep 0.1; done" >escapee
+  id=$(put --on node1 sh -c 'cat /proc/self/cgroup >given; (setsid sh escapee &); sleep 986')
+  await test -s left
+  cmp -s given left && fail "it has not left"
+  mosq cancel "$id"
+  is "$(status_of "$id") $(pgrep -c -f '^sh escapee') $(ls warned)" "143 0 warned"
+}
+
+outputs_behind_a_link_stay_on_their_node() {
+  mkdir /srv/results && ln -s /srv/results results
+  mosq submit --wait -a 1-6 -o results/%a sh -c 'sleep 1; echo done' >/dev/null
+  is "$(cat /srv/results/* | uniq -c | xargs)" "6 done"
+}
+
+singletons_go_on_after_cancelled_ones() {
+  mosq shims bin >/dev/null
+  busy=$(put -N 3 --exclusive sleep 986)
+  await shows "$busy" state running
+  chain() { bin/sbatch --parsable -J chain -d singleton -o /dev/null --wrap "echo $1 >>ran"; }
+  first=$(chain 1) second=$(chain 2) third=$(chain 3) fourth=$(chain 4)
+  mosq cancel "$first" "$second"
+  mosq cancel "$busy"
+  is "$(status_of "$third") $(status_of "$fourth") $(xargs <ran)" "0 0 3 4"
+}
+
+statuses_99_and_100_are_those_of_grid_engine() {
+  mosq shims bin >/dev/null
+  printf '#!/bin/sh\necho >>tries\nexit $((98 + $(wc -l <tries) < 101 ? 98 + $(wc -l <tries) : 0))\n' >stage
+  first=$(bin/qsub -terse -cwd -N stage stage) second=$(bin/qsub -terse -cwd -hold_jid stage -b y touch second)
+  is_in_error() { [[ $(bin/qstat) == *Eqw* ]]; }
+  await is_in_error
+  is "$(wc -l <tries) $(field "$second" state)" "2 pending"
+  bin/qrls "$first" >/dev/null
+  is "$(status_of "$second") $(wc -l <tries)" "0 3"
+}
+
+all_nodes_of_a_job_give_it_its_grace() {
+  mosq shims bin >/dev/null
+  printf '#!/bin/bash\ntrap "sleep 0.2; echo >>graced; exit 1" TERM; sleep 986 & wait\n' >wide
+  for _ in 1 2 3 4; do id=$(bin/sbatch --parsable -N 3 -t 0:02 -o /dev/null wide); done
+  is_idle() { [ -z "$(bin/squeue -h)" ]; }
+  await is_idle
+  is "$(wc -l <graced)" 4
+}
+
+no_time_limit_is_written_as_0() {
+  is "$(status_of "$(put -t 0 sleep 2)")" 0
+}
+
 failures_to_start_are_told() {
   is "$(status_of "$(mosq submit -o said no-such-program)")" 127
   has "$(cat said)" "cannot run no-such-program"

@@ -25,13 +25,27 @@ class Handler(http.server.BaseHTTPRequestHandler):
         global answers
         if self.path == "/slow":
             time.sleep(0.5)
+        if self.path == "/long":
+            return self.send_slowly([b"."] * 150, 0.1)
+        if self.path == "/client":
+            return self.send_slowly([self.headers["X-Forwarded-For"].encode()], 0)
         with LOCK:
+            if self.path == "/busy":
+                time.sleep(20)
             answers += self.path != "/health"
             body = f"{os.environ.get('MOS_SERVICE')} {os.environ.get('MOS_COPY')} {START} {answers}\n".encode()
         self.send_response(503 if self.path == "/health" and os.path.exists(f"sick-{START}") else 200)
         self.send_header("Content-Length", str(len(body)))
         self.end_headers()
         self.wfile.write(body)
+
+    def send_slowly(self, parts: list[bytes], pause: float) -> None:
+        self.send_response(200)
+        self.send_header("Content-Length", str(sum(map(len, parts))))
+        self.end_headers()
+        for part in parts:
+            self.wfile.write(part)
+            time.sleep(pause)
 
     def log_message(self, format: str, *args: object) -> None:
         pass

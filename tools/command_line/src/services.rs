@@ -14,6 +14,20 @@ pub fn listing(socket: Option<&Path>) -> Result<Listing, ApiError> {
     }
 }
 
+/// Like [`listing`]. Without the server, this is what this node's proxy serves, and standard error says so.
+pub fn last_listing(socket: Option<&Path>) -> Result<Listing, ApiError> {
+    listing(socket).or_else(|error| {
+        let own = queue_api::client::own_routes(socket).ok().filter(|own| !own.routes.is_empty());
+        let Some(own) = own.filter(|_| error.kind == ErrorKind::NodeDown) else { return Err(error) };
+        eprintln!(
+            "mosctl: {} ({}), so this is only what this node's proxy serves",
+            error.what,
+            output::clean(&error.why)
+        );
+        Ok(own)
+    })
+}
+
 fn or_dash(value: Option<impl ToString>) -> String {
     value.map_or_else(|| "-".into(), |value| value.to_string())
 }

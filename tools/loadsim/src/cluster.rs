@@ -77,8 +77,14 @@ impl Hardware {
     pub fn read(path: &Path) -> Result<Hardware> {
         let text = api::files::read_text(path, api::files::TYPED)
             .with_context(|| format!("{} cannot be read", path.display()))?;
-        let hardware: Hardware = toml::from_str(&text)
-            .with_context(|| format!("{} does not describe a cluster", path.display()))?;
+        let hardware: Hardware = toml::from_str(&text).map_err(|error| {
+            let line = 1 + text[..error.span().map_or(0, |at| at.start)].matches('\n').count();
+            anyhow::anyhow!(
+                "{} does not describe a cluster: line {line}: {}",
+                path.display(),
+                error.message()
+            )
+        })?;
         let hardware = hardware.spelled_out();
         ensure!(!hardware.nodes.is_empty(), "{} has no [[node]]", path.display());
         for node in &hardware.nodes {

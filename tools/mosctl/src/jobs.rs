@@ -174,11 +174,15 @@ fn name_queued(client: &mut Client, node: &str, socket: Option<&Path>) {
     let node =
         api::node_list::find(&cluster.nodes, &cluster.node, node).map_or(&cluster.node, |one| &one.name);
     let here = entries.iter().filter(|entry| entry.shares.iter().any(|share| share.node == *node));
-    let ids = Vec::from_iter(here.map(|entry| entry.target().to_string())).join(" ");
-    if !ids.is_empty() {
-        eprintln!(
-            "mosctl: these jobs of the queue run on {node}, and would start again after a reboot: {ids}"
-        );
+    let (ending, restarting): (Vec<_>, Vec<_>) =
+        here.partition(|entry| entry.no_requeue || entry.is_allocation);
+    for (entries, fate) in
+        [(restarting, "would start again after a reboot"), (ending, "a reboot would end them")]
+    {
+        let ids = Vec::from_iter(entries.iter().map(|entry| entry.target().to_string())).join(" ");
+        if !ids.is_empty() {
+            eprintln!("mosctl: these jobs of the queue run on {node}, and {fate}: {ids}");
+        }
     }
 }
 

@@ -7,8 +7,7 @@ use command_line::arguments::Common;
 use command_line::{output, services};
 use queue_api::client::Client;
 use queue_api::services::{Listing, Protocol, Route, Wish};
-use std::io;
-use std::net::{IpAddr, TcpStream};
+use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
 /// How long the nodes may take to follow a change.
@@ -74,33 +73,34 @@ fn change(client: &mut Client, wish: Wish, route: &Route) -> Result<Listing, Api
         let is_followed = listing.proxies.values().all(|proxy| proxy.version >= version);
         let has_address = route.address.is_none()
             || listing.holder(route).is_some()
+            || listing
+                .proxies
+                .values()
+                .all(|proxy| route.address.is_some_and(|ip| proxy.foreign_addresses.contains(&ip)))
             || listing.troubles(route).len() == listing.proxies.len();
         (is_followed && has_address || begun.elapsed() > LIMIT).then(|| listing.clone())
     })
 }
 
-/// Whether some machine answers at the route's address.
-fn is_in_use(route: &Route, ip: IpAddr) -> bool {
-    let tried = TcpStream::connect_timeout(&(ip, route.port).into(), Duration::from_millis(300));
-    tried.map_or_else(|error| error.kind() == io::ErrorKind::ConnectionRefused, |_| true)
+/// Whether a machine outside of the cluster answers for the route's address.
+fn is_in_use(listing: &Listing, route: &Route) -> bool {
+    let is_foreign = |ip| listing.proxies.values().any(|proxy| proxy.foreign_addresses.contains(&ip));
+    listing.holder(route).is_none() && route.address.is_some_and(is_foreign)
 }
 
 fn add(client: &mut Client, route: Route) -> Result<(), ApiError> {
     let failed = |kind, why: &str, next: &str| output::error(kind, "the route was not added", why, next);
-    let is_known = client.services()?.routes.iter().any(|other| other.address == route.address);
-    if let Some(ip) = route.address.filter(|ip| !is_known && is_in_use(&route, *ip)) {
-        return Err(failed(
-            ErrorKind::Refused,
-            &format!("a machine or a job has the address {ip}"),
-            "choose another one",
-        ));
-    }
     let listing = change(client, Wish::AddRoute(route.clone()), &route)?;
     let troubles = listing.troubles(&route);
     let failure = match troubles.first() {
         Some((_, why)) if troubles.len() == listing.proxies.len() => {
             failed(ErrorKind::Failed, why, "see to that on each node, and add it again")
         }
+        _ if let Some(ip) = route.address.filter(|_| is_in_use(&listing, &route)) => failed(
+            ErrorKind::Refused,
+            &format!("a machine or a job has the address {ip}"),
+            "choose another one",
+        ),
         _ if route.address.is_some() && listing.holder(&route).is_none() => failed(
             ErrorKind::Failed,
             "no node has taken its address",
@@ -120,7 +120,7 @@ pub fn run(verb: &Verb, common: &Common) -> Result<(), ApiError> {
     let socket = common.socket.socket.as_deref();
     match verb {
         Verb::List => {
-            let listing = services::listing(socket)?;
+            let listing = services::last_listing(socket)?;
             match common.json {
                 true => {
                     output::json(&serde_json::json!({ "routes": listing.routes, "proxies": listing.proxies }))

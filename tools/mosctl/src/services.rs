@@ -1,5 +1,6 @@
 //! `mosctl service`.
 
+mod folder;
 mod logs;
 
 use api::{ApiError, ErrorKind};
@@ -84,13 +85,13 @@ pub struct Start {
     /// The most requests that one node gives a copy at a time; further ones wait for 10 s
     #[arg(long, value_name = "N")]
     max_requests: Option<u32>,
-    /// The folder of the logs NAME-1.log, NAME-2.log, … [default: the working directory]
+    /// The folder of the logs NAME-1.log, NAME-2.log, … [default: a private one, which the service cannot publish]
     #[arg(long, value_name = "DIR")]
     logs: Option<PathBuf>,
     /// Take a checkpoint of each copy this often; one whose node dies goes on from there
     #[arg(short = 'A', long, value_name = "DUR", value_parser = quantity::duration)]
     checkpoint_every: Option<Duration>,
-    /// The shared folder for them [default: .mos-checkpoints in that of the logs]
+    /// The shared folder for them [default: that private one]
     #[arg(short = 'C', long, value_name = "DIR", requires = "checkpoint_every")]
     checkpoint_to: Option<PathBuf>,
     /// The command and its arguments
@@ -109,7 +110,7 @@ fn check(text: &str) -> Result<Check, String> {
 }
 
 impl Start {
-    fn wish(&self) -> Result<Wish, ApiError> {
+    fn wish(&self, client: &mut Client) -> Result<Wish, ApiError> {
         let folder = std::env::current_dir().map_err(|error| {
             output::error(
                 ErrorKind::Failed,
@@ -118,9 +119,22 @@ impl Start {
                 "change to a folder that exists",
             )
         })?;
-        let logs = self.logs.as_ref().map_or_else(|| folder.clone(), |logs| folder.join(logs));
-        let checkpoints =
-            self.checkpoint_to.as_ref().map_or_else(|| logs.join(".mos-checkpoints"), |to| folder.join(to));
+        let private = folder::Private::choose(&folder, client)?;
+        let is_worker = self.check == Check::None
+            && self.check_command.is_none()
+            && self.port.is_none()
+            && self.address.is_none();
+        let logs = match &self.logs {
+            Some(logs) => folder.join(logs),
+            // It has no clients, and a folder below its own would only hide the log from its user.
+            None if is_worker && !private.is_outside => folder.clone(),
+            None => private.make()?,
+        };
+        let checkpoints = match &self.checkpoint_to {
+            Some(to) => folder.join(to),
+            None if self.checkpoint_every.is_some() => private.make()?.join("checkpoints"),
+            None => PathBuf::new(),
+        };
         let spec = ServiceSpec {
             name: self.name.clone(),
             copies: self.copies,
@@ -142,7 +156,7 @@ impl Start {
         let mask = umask(Mode::empty());
         umask(mask);
         let own = std::env::vars_os().filter(|(name, _)| !variables::describes_a_job(name.as_bytes()));
-        let launch = Launch {
+        let mut launch = Launch {
             program: Program::Command(self.command.iter().cloned().map(Text::from).collect()),
             submit_folder: folder.clone().into(),
             folder: folder.into(),
@@ -152,6 +166,8 @@ impl Start {
             umask: mask.bits(),
             ..Launch::default()
         };
+        let checkpoints = spec.checkpoints.iter().map(|(_, folder)| folder.path());
+        launch.note_links(&Vec::from_iter(checkpoints.chain([spec.logs.path()])));
         Ok(Wish::Start(spec.into(), launch.into()))
     }
 }
@@ -217,7 +233,7 @@ pub fn run(verb: &Verb, common: &Common) -> Result<(), ApiError> {
     let socket = common.socket.socket.as_deref();
     let (name, wish) = match verb {
         Verb::List => {
-            let listing = services::listing(socket)?;
+            let listing = services::last_listing(socket)?;
             match common.json {
                 true => output::json(&serde_json::json!({ "services": listing.services })),
                 false => output::raw(&services::copies(&listing)),
@@ -229,7 +245,7 @@ pub fn run(verb: &Verb, common: &Common) -> Result<(), ApiError> {
             return stop(&mut Client::connect(socket)?, name)
                 .and_then(|()| crate::done(api::Response::Done, common.json));
         }
-        Verb::Start(start) => (&start.name, start.wish()?),
+        Verb::Start(start) => (&start.name, start.wish(&mut Client::connect(socket)?)?),
         Verb::Scale { name, copies } => (name, Wish::Scale(name.clone(), *copies)),
         Verb::Restart { name } => (name, Wish::Restart(name.clone())),
     };
@@ -240,9 +256,15 @@ pub fn run(verb: &Verb, common: &Common) -> Result<(), ApiError> {
             output::raw(&services::copies(&Listing { services: vec![service], ..Listing::default() }))
         }
         Err(why) if matches!(verb, Verb::Start(_)) => {
+            let log = find(&client.services()?, name)
+                .and_then(|service| logs::path(service, 1))
+                .filter(|log| log.exists());
             stop(&mut client, name)?;
-            let next = "a copy has to listen on $PORT at all addresses, unless --port or --check say otherwise; its log tells more";
-            return Err(output::error(ErrorKind::Failed, "the service was not started", &why, next));
+            let more = log.map(|log| format!("; {} tells more", log.display())).unwrap_or_default();
+            let next = format!(
+                "a copy has to listen on $PORT at all addresses, unless --port or --check say otherwise{more}"
+            );
+            return Err(output::error(ErrorKind::Failed, "the service was not started", &why, &next));
         }
         Err(why) => {
             let next = "the cluster keeps trying, and the other copies run on; see `mosctl service list`";

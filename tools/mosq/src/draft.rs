@@ -106,9 +106,15 @@ impl Draft {
         }
     }
 
+    fn launch_with_links(&self) -> Box<Launch> {
+        let mut launch = Box::new(self.launch.clone());
+        launch.note_links(&[]);
+        launch
+    }
+
     /// Submits the job, and returns its number.
     pub fn submit(&self, client: &mut Client) -> Result<u64, ApiError> {
-        match client.call(&Request::Submit(self.spec.clone().into(), self.launch.clone().into()))? {
+        match client.call(&Request::Submit(self.spec.clone().into(), self.launch_with_links()))? {
             Response::Submitted(job) => Ok(job),
             other => Err(unexpected(&other)),
         }
@@ -116,7 +122,7 @@ impl Draft {
 
     /// Asks where and when the job could start.
     pub fn forecast(&self, client: &mut Client) -> Result<Entry, ApiError> {
-        match client.call(&Request::Forecast(self.spec.clone().into(), self.launch.clone().into()))? {
+        match client.call(&Request::Forecast(self.spec.clone().into(), self.launch_with_links()))? {
             Response::Forecast(entry) => Ok(*entry),
             other => Err(unexpected(&other)),
         }
@@ -124,7 +130,7 @@ impl Draft {
 
     /// Asks whether the queue would take the job.
     pub fn check(&self, client: &mut Client) -> Result<(), ApiError> {
-        client.call(&Request::Check(self.spec.clone().into(), self.launch.clone().into())).map(drop)
+        client.call(&Request::Check(self.spec.clone().into(), self.launch_with_links())).map(drop)
     }
 }
 

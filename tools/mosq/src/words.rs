@@ -45,6 +45,13 @@ pub fn reason(reason: Reason) -> (&'static str, &'static str) {
         Reason::NodesDown => {
             ("nodes", "the nodes that could take it are down or drained, or their GPUs are out of service")
         }
+        Reason::MayHaveRun => {
+            ("a check", "the queue's database has lost changes, so it may have run already")
+        }
+        Reason::Damaged => ("repair", "its record in the queue's database is damaged"),
+        Reason::Error => {
+            ("release", "it has ended with the status 100, which keeps a job of Grid Engine in the queue")
+        }
         Reason::Recovery => ("recovery", "the queue has restarted, and a node has not yet told what it runs"),
     }
 }

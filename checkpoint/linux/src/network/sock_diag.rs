@@ -57,6 +57,8 @@ pub struct UnixSocket {
 pub struct InetSocket {
     /// Inode number. 0 if the socket has no descriptor.
     pub ino: u32,
+    /// The user who has made it.
+    pub uid: u32,
     /// `AF_INET` or `AF_INET6`.
     pub family: u8,
     /// `TCP_*` (include/net/tcp_states.h).
@@ -124,6 +126,10 @@ pub struct Figures {
     pub rtt_us: u32,
     /// The segments that were sent again.
     pub retransmits: u32,
+    /// The time since data was last sent, or else since the beginning, ms.
+    pub sent_ms_ago: u32,
+    /// The same for data that was received.
+    pub received_ms_ago: u32,
 }
 
 /// Finds single sockets of the network namespace in which it was made. One thread may use it at a time.
@@ -333,7 +339,14 @@ fn figures(payload: &[u8]) -> Option<Figures> {
     let (_, info) = attributes(payload.get(72..)?).into_iter().find(|(kind, _)| *kind == INFO)?;
     let count = |at: usize| Some(u64::from_ne_bytes(*info.get(at..)?.first_chunk()?));
     let received = count(super::socket::RECEIVED_AT)?;
-    Some(Figures { sent: count(200)?, received, rtt_us: word(info, 68)?, retransmits: word(info, 100)? })
+    Some(Figures {
+        sent: count(200)?,
+        received,
+        rtt_us: word(info, 68)?,
+        retransmits: word(info, 100)?,
+        sent_ms_ago: word(info, 44)?,
+        received_ms_ago: word(info, 52)?,
+    })
 }
 
 /// `struct inet_diag_req_v2` for all sockets in these states.
@@ -376,6 +389,7 @@ fn inet_socket(payload: &[u8]) -> Option<InetSocket> {
         remote: (address(24)?, port(6)?),
         incoming: word(payload, 56)?,
         outgoing: word(payload, 60)?,
+        uid: word(payload, 64)?,
         ino: word(payload, 68)?,
         shutdown: shutdown.unwrap_or(0),
         signed: extra.iter().any(|(kind, value)| *kind == 18 && !value.is_empty()),

@@ -4,9 +4,11 @@ use crate::exclusive_cpus::Spinners;
 use crate::fork::Side;
 use nix::errno::Errno;
 use nix::fcntl::{Flock, FlockArg};
+use std::cell::Cell;
 use std::fs::{self, File};
 use std::io;
 use std::os::unix::fs::FileExt;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::Duration;
 
 /// The counter.
@@ -15,15 +17,37 @@ pub const LAST: &str = "/proc/sys/kernel/ns_last_pid";
 const LOCK_TRIES: usize = 2000;
 const PAUSE: Duration = Duration::from_micros(500);
 
+/// See [`guard_threads`].
+static GUARDS_THREADS: AtomicBool = AtomicBool::new(false);
+thread_local!(static HAS_LOCK: Cell<bool> = const { Cell::new(false) });
+
+/// From now on, [`crate::threads::spawn`] starts the threads of this process by way of [`unchosen`]. That is for a process that lives as
+/// long as a stay, in the PID namespace of jobs.
+pub fn guard_threads() {
+    GUARDS_THREADS.store(true, Relaxed);
+}
+
+/// Starts a thread, by way of [`unchosen`] if this process [guards](guard_threads) its threads.
+pub fn guarded<T>(start: impl FnOnce() -> T) -> T {
+    if GUARDS_THREADS.load(Relaxed) && !HAS_LOCK.get() { unchosen(start) } else { start() }
+}
+
+/// Opens the counter for writing, which fails where `/proc/sys` is read-only.
+pub fn open_counter() -> io::Result<File> {
+    File::options().write(true).open(LAST)
+}
+
 /// Runs `make`, in which the task `maker` makes a task. That gets `pid` if the number is free.
 ///
 /// Any other new task of the node would take `pid`, or one of the numbers behind it, which the next processes of the same
 /// job have on their host. So other tasks stand still where that is allowed, and the counter is put back afterwards.
 pub fn with<T>(pid: i32, maker: i32, spinners: &mut Spinners, make: impl FnOnce() -> T) -> io::Result<T> {
-    let counter = File::options().write(true).open(LAST)?;
+    let counter = open_counter()?;
     let set = |last: i32| counter.write_all_at(last.to_string().as_bytes(), 0);
     let _lock = lock(FlockArg::LockExclusiveNonblock);
+    HAS_LOCK.set(true);
     let _exclusive = spinners.stop_all_but(maker);
+    HAS_LOCK.set(false);
     let before = last()?;
     set(pid - 1)?;
     let made = make();

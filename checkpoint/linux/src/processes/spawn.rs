@@ -23,6 +23,18 @@ struct Call {
     arguments: [usize; 4],
     /// The words for its failure, and the place in [`Spawn::kept`] of the path that they name.
     what: (&'static str, Option<usize>),
+    role: Role,
+}
+
+/// What the failure of a call means.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Role {
+    /// The machine cannot set the process up.
+    SetUp,
+    /// A path that the user has named cannot be used.
+    UsersPath,
+    /// The child goes on.
+    Optional,
 }
 
 /// The calls of a child, in their order.
@@ -52,6 +64,8 @@ pub struct Failure {
     pub what: String,
     /// Its error.
     pub errno: Errno,
+    /// The call was about the working directory, a stream or the program, and not about the set-up of the process.
+    pub is_of_users_path: bool,
 }
 
 fn bytes_of(words: impl IntoIterator<Item = usize>) -> Vec<u8> {
@@ -70,7 +84,16 @@ impl Spawn {
             number,
             arguments: std::array::from_fn(|at| arguments.get(at).copied().unwrap_or(0)),
             what: (what, None),
+            role: Role::SetUp,
         });
+        self
+    }
+
+    /// Gives the last call another role.
+    fn in_role(&mut self, role: Role) -> &mut Spawn {
+        if let Some(call) = self.calls.last_mut() {
+            call.role = role;
+        }
         self
     }
 
@@ -87,6 +110,7 @@ impl Spawn {
             number,
             arguments: [path, second, third, 0],
             what: (what, Some(self.kept.len() - 1)),
+            role: Role::SetUp,
         });
         self
     }
@@ -137,10 +161,17 @@ impl Spawn {
         self.call("cannot set its limits", libc::SYS_setrlimit, &[resource as usize, limit])
     }
 
-    /// Closes all descriptors but the standard streams, and becomes a user for good.
+    /// Closes all descriptors but the standard streams, and becomes a user for good, with a session keyring of its own.
+    ///
+    /// Root makes that keyring, because a user may have only 200 keys. The user's keyring is linked to it, as pam_keyinit(8) does. A
+    /// kernel or a container without keys refuses both calls, and then there is no keyring to share either.
     pub fn become_user(&mut self, uid: u32, gid: u32, groups: &[u32]) -> &mut Spawn {
         const WHAT: &str = "cannot become its user";
         let list = self.keep(groups.iter().flat_map(|group| group.to_ne_bytes()).collect());
+        let [user, session] =
+            [libc::KEY_SPEC_USER_KEYRING, libc::KEY_SPEC_SESSION_KEYRING].map(|id| id as usize);
+        self.call(WHAT, libc::SYS_keyctl, &[libc::KEYCTL_JOIN_SESSION_KEYRING as usize])
+            .in_role(Role::Optional);
         self.call(WHAT, libc::SYS_close_range, &[OPENED, u32::MAX as usize]).call(
             WHAT,
             libc::SYS_setgroups,
@@ -150,12 +181,14 @@ impl Spawn {
             WHAT,
             libc::SYS_setresuid,
             &[uid as usize; 3],
-        )
+        );
+        self.call(WHAT, libc::SYS_keyctl, &[libc::KEYCTL_LINK as usize, user, session])
+            .in_role(Role::Optional)
     }
 
     /// See chdir(2).
     pub fn enter_folder(&mut self, path: &Path) -> &mut Spawn {
-        self.call_on("cannot enter", libc::SYS_chdir, path, [0; 2])
+        self.call_on("cannot enter", libc::SYS_chdir, path, [0; 2]).in_role(Role::UsersPath)
     }
 
     /// Makes a private file with these contents, or else a private folder. This follows [`Spawn::become_user`].
@@ -175,7 +208,8 @@ impl Spawn {
 
     /// Opens a file as a standard stream. This follows [`Spawn::become_user`].
     pub fn open(&mut self, path: &Path, flags: i32, to: i32) -> &mut Spawn {
-        self.call_on("cannot open", libc::SYS_open, path, [(flags | libc::O_NOCTTY) as usize, 0o666]);
+        self.call_on("cannot open", libc::SYS_open, path, [(flags | libc::O_NOCTTY) as usize, 0o666])
+            .in_role(Role::UsersPath);
         self.copy(OPENED as i32, to).call("cannot set its streams", libc::SYS_close, &[OPENED])
     }
 
@@ -223,7 +257,8 @@ impl Spawn {
                 libc::SYS_execve,
                 &Path::new(OsStr::from_bytes(folder)).join(program),
                 lists,
-            );
+            )
+            .in_role(Role::UsersPath);
             self.calls.last_mut().into_iter().for_each(|call| call.what.1 = Some(named));
         }
         let before = SigSet::all().thread_swap_mask(SigmaskHow::SIG_SETMASK)?;
@@ -260,7 +295,9 @@ extern "C" fn make_calls(spawn: *mut c_void) -> i32 {
     // SAFETY: `Spawn::start` passes a `Spawn` that outlives the child's use of it.
     let spawn = unsafe { &*spawn.cast::<Spawn>() };
     let mut status = 127;
-    for (at, Call { number, arguments: [first, second, third, fourth], .. }) in (1u64..).zip(&spawn.calls) {
+    for (at, Call { number, arguments: [first, second, third, fourth], role, .. }) in
+        (1u64..).zip(&spawn.calls)
+    {
         let result: isize;
         // SAFETY: each pointer leads into `kept`, only a variable there is written to, which the parent does not touch, and
         // the kernel changes only these registers.
@@ -269,6 +306,7 @@ extern "C" fn make_calls(spawn: *mut c_void) -> i32 {
                 in("r10") *fourth, lateout("rcx") _, lateout("r11") _, options(nostack));
         }
         let errno = match result {
+            _ if *role == Role::Optional => continue,
             ..0 => result.wrapping_neg() as i32,
             written if *number == libc::SYS_write && written as usize != *third => libc::ENOSPC,
             _ => continue,
@@ -305,13 +343,14 @@ impl Spawned {
         let noted = spawn.failure.into_inner();
         let call = ((noted >> 32) as usize & 0x7fff_ffff).checked_sub(1).and_then(|at| spawn.calls.get(at));
         let failure = call.filter(|call| call.number != libc::SYS_execve || noted >> 63 == 1).map(
-            |Call { what: (what, path), .. }| {
+            |Call { what: (what, path), role, .. }| {
                 let path = path.map(|at| {
                     format!(" {}", String::from_utf8_lossy(&spawn.kept[at]).trim_end_matches('\0'))
                 });
                 Failure {
                     what: format!("{what}{}", path.unwrap_or_default()),
                     errno: Errno::from_raw(noted as i32),
+                    is_of_users_path: *role == Role::UsersPath,
                 }
             },
         );

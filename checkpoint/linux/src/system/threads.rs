@@ -22,7 +22,7 @@ pub fn spawn<T: Send + 'static>(
     name: &str,
     work: impl FnOnce() -> T + Send + 'static,
 ) -> io::Result<JoinHandle<T>> {
-    builder(name).spawn(work)
+    crate::next_pid::guarded(|| builder(name).spawn(work))
 }
 
 /// Does `work` in a new thread and waits for it, so that changes of ids, namespaces or descriptors end with that thread.

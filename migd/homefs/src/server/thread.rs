@@ -213,10 +213,8 @@ impl Pool {
         if state.queue.len() > state.idle && state.threads < self.limit {
             state.threads += 1;
             let pool = Arc::clone(self);
-            let spawned = std::thread::Builder::new()
-                .name(self.name.into())
-                .stack_size(STACK)
-                .spawn(move || pool.serve());
+            let builder = std::thread::Builder::new().name(self.name.into()).stack_size(STACK);
+            let spawned = linux::next_pid::guarded(|| builder.spawn(move || pool.serve()));
             if let Err(error) = spawned {
                 state.threads -= 1;
                 tracing::warn!(%error, "no further thread for the home file system");
@@ -255,8 +253,10 @@ impl Pool {
                 return pool.serve();
             }
         };
-        state.is_watched =
-            std::thread::Builder::new().name(self.name.into()).stack_size(STACK).spawn(watch).is_ok();
+        state.is_watched = linux::next_pid::guarded(|| {
+            std::thread::Builder::new().name(self.name.into()).stack_size(STACK).spawn(watch)
+        })
+        .is_ok();
     }
 
     /// Ends the threads once they have done what is queued.

@@ -1,8 +1,9 @@
 //! The end of a guest, of a deputy, or of a host. Processes are named by their inner PIDs.
 
 use super::Home;
-use crate::job::deputies::{Member, end_deputy};
-use crate::job::{Event, Place, notice, whole_job};
+use crate::job::deputies::{Carried, Member, end_deputy};
+use crate::job::{Event, Job, Place, notice, whole_job};
+use crate::resources::processes;
 use checkpoint::deputy::Locks;
 use checkpoint::tracee::goes_on;
 use std::os::fd::AsFd;
@@ -128,9 +129,14 @@ impl Home {
             .members
             .iter()
             .all(|other| other.inner_pid() == pid || !has_mapped && !goes_on(other.deputy.pid()));
-        // SIGKILL takes nothing from a file that a process has written through memory.
-        let has_ended = (has_mapped || !is_over) && self.await_end(pid);
-        if is_over {
+        // SIGKILL takes nothing from a file that a process has written through memory, nor from a socket, and spares its children.
+        let killed = if is_over { away.inner_pids() } else { vec![pid] };
+        self.job.witnesses.pass_kills(away);
+        killed.iter().for_each(|&pid| away.host.kill_guest(Some(pid)));
+        let has_ended = killed.iter().all(|&pid| self.await_end(pid));
+        let is_last = matches!(&self.job.place, Place::Away(away) if !away.pids().into_iter().any(goes_on));
+        let dead = if has_ended && is_last { self.take_in_orphans() } else { Vec::new() };
+        if is_over && dead.is_empty() {
             self.let_all_go();
         } else if has_ended {
             self.catch_up_with_closes();
@@ -138,7 +144,48 @@ impl Home {
         } else {
             self.keep_locks_of(pid);
         }
+        // Their parents hear of their ends now.
+        drop(dead);
         self.deputy_died(pid, detail)
+    }
+
+    /// Has a witness make deputies for the local children that have outlived all deputies. Returns these if there is a new one.
+    fn take_in_orphans(&mut self) -> Vec<Member> {
+        let Job { place: Place::Away(away), inbox, put_off, witnesses, .. } = &mut self.job else {
+            return Vec::new();
+        };
+        let number = away.host.number;
+        let announces =
+            |event: &Event| matches!(event, Event::Message(from, ToHome::Forked(_)) if *from == number);
+        let (earlier, others): (Vec<Event>, _) = put_off.drain(..).partition(announces);
+        put_off.extend(others);
+        let mut orphans = Vec::new();
+        for event in earlier.into_iter().chain(std::iter::from_fn(|| inbox.pick(announces))) {
+            if let Event::Message(_, ToHome::Forked(some)) = event {
+                orphans.extend(some);
+            }
+        }
+        let Some(image) =
+            away.members.first().filter(|_| !orphans.is_empty()).map(|first| first.image.clone())
+        else {
+            return Vec::new();
+        };
+        let Some(witness) = witnesses.take_living() else { return Vec::new() };
+        let maker = witness.pid();
+        let dead =
+            std::mem::replace(&mut away.members, vec![Member::new(witness, image, Carried::default(), true)]);
+        processes::home::forked(&mut self.job, &orphans);
+        let Place::Away(away) = &mut self.job.place else { return dead };
+        away.members
+            .extract_if(.., |member| member.deputy.pid() == maker)
+            .for_each(|member| member.deputy.kill_and_reap());
+        let pids = away.pids();
+        if pids.is_empty() {
+            away.members = dead;
+            return Vec::new();
+        }
+        self.job.set_pids(pids);
+        dead
     }
 
     /// Puts the end of a killed deputy off if it has locks: its guest's last writes may come when a cut is over.
@@ -172,12 +219,10 @@ impl Home {
         self.release();
     }
 
-    /// Kills the guest of a dead deputy, and waits for its end. `false`: the host has not reported that in time.
+    /// Waits for the end of a killed guest. `false`: the host has not reported that in time.
     fn await_end(&mut self, pid: i32) -> bool {
         let Place::Away(away) = &self.job.place else { return true };
-        self.job.witnesses.pass_kills(away);
         let host = away.host.clone();
-        host.kill_guest(Some(pid));
         let is_end = |event: &Event| match event {
             Event::Message(from, ToHome::Event(SandboxEvent::Ended { pid: ended, .. })) => {
                 (*from, *ended) == (host.number, pid)

@@ -77,6 +77,7 @@ pub fn main(args: HomeArgs) -> anyhow::Result<()> {
         }
         None => (None, None),
     };
+    linux::next_pid::guard_threads();
     // Each move needs the meaning of the flags of mappings, and learning it takes some milliseconds.
     linux::threads::spawn("flags", vm_flags::prepare)?;
     checkpoint::deputy::ProgramHold::start()?;

@@ -235,6 +235,10 @@ impl Assembler {
                 told.push(self.far(JSET, SPECIAL as u32, true));
                 self.push(AND, 0, 0, MEMORY as u32);
                 told.push(self.far(JEQ, libc::CLONE_VM as u32, true));
+                self.push(JEQ, 1, 0, MEMORY as u32);
+                self.push(RET, 0, 0, ALLOW);
+                self.push(LD, 0, 0, low(1));
+                told.push(self.far(JEQ, 0, true));
                 return self.push(RET, 0, 0, ALLOW);
             }
             When::In(arg, values) => {
@@ -451,7 +455,7 @@ mod tests {
             (libc::SYS_fork, 0, ALLOW),
             (libc::SYS_vfork, 0, ALLOW),
             (libc::SYS_clone, 17, ALLOW),
-            (libc::SYS_clone, MEMORY | 17, ALLOW),
+            (libc::SYS_clone, MEMORY | 17, NOTIFY),
             (libc::SYS_clone, 0x3d0f00, ALLOW),
             (libc::SYS_clone, libc::CLONE_VM as u64 | 17, NOTIFY),
             (libc::SYS_clone, libc::CLONE_NEWPID as u64 | 17, NOTIFY),
@@ -460,6 +464,8 @@ mod tests {
         ] {
             assert_eq!(run(&program, ARCH_X86_64, nr, 0x40_1000, args(&[pid])), wanted, "{nr} {pid}");
         }
+        let with_stack = args(&[MEMORY | 17, 0x7fff_0000_1000]);
+        assert_eq!(run(&program, ARCH_X86_64, libc::SYS_clone, 0x40_1000, with_stack), ALLOW);
     }
 
     #[test]

@@ -31,7 +31,7 @@ pub enum When {
     Always,
     /// clone(2): unless it makes a thread.
     Process,
-    /// clone(2): unless it makes a thread, or a process that [`makes_plain_child`].
+    /// clone(2): unless it makes a thread, or a process that [`makes_plain_child`] and is not made [as Go does it](super::vfork::is_of_go).
     SpecialProcess,
     /// If the argument is one of these.
     In(u8, &'static [u32]),

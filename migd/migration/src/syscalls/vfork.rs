@@ -1,6 +1,8 @@
 //! Calls of a child that has its parent's memory, and holds its parent up until it runs a program (vfork(2)). Such a
 //! family cannot be frozen, so nobody can bring it home for the call.
 
+use super::caller::array_at;
+use super::policy::{MEMORY, makes_plain_child};
 use linux::kcmp::{self, Shared};
 use linux::path_call::string_at;
 use linux::proc::status::Status;
@@ -28,6 +30,44 @@ pub fn holds_its_parent(pid: i32) -> bool {
     let parent = Status::read(pid).ok().and_then(|status| status.decimal("PPid")).unwrap_or(0) as i32;
     let waits = |parent: i32| proc::tids(parent).is_ok_and(|tids| tids.into_iter().any(proc::is_in_vfork));
     parent > 0 && kcmp::shared(parent, pid, Shared::Memory) == Ok(true) && waits(parent)
+}
+
+/// Whether Go's runtime makes this call to start a program. Its child may change its ids or its root, for which it has to go home.
+pub fn is_of_go(call: &Call) -> bool {
+    /// `pop r12; syscall; push r12` of `rawVforkSyscall`, which keeps its return address from the child.
+    const CODE: [u8; 6] = [0x41, 0x5c, 0x0f, 0x05, 0x41, 0x54];
+    let [flags, stack, ..] = call.args;
+    call.nr == libc::SYS_clone
+        && (flags & MEMORY, stack) == (MEMORY, 0)
+        && makes_plain_child(flags)
+        && array_at(call, call.behind.wrapping_sub(4)) == Ok(CODE)
+}
+
+/// Has a thread of Go make its call again as a fork, as its runtime does for a child with a user namespace. The child tells its parent of
+/// errors through a pipe.
+pub fn make_fork(call: &Call, listener: BorrowedFd<'_>) -> Result<(), Errno> {
+    let tid = call.tid;
+    ptrace::seize(tid, 0)?;
+    let change = || {
+        ptrace::interrupt(tid)?;
+        // ENOENT: the interrupt has ended the wait, and the call is made again too.
+        let _ = seccomp::answer(listener, call.id, Answer::Repeat);
+        let signal = match ptrace::wait(tid, true)? {
+            Some(Stop::Gone(_)) => return Ok(()),
+            Some(Stop::Signal(signal)) => signal,
+            _ => 0,
+        };
+        let mut regs = ptrace::regs(tid)?;
+        if (regs.orig_rax(), regs.rip(), regs.rdi()) == (call.nr as u64, call.behind, call.args[0]) {
+            regs.set_rdi(call.args[0] & !MEMORY);
+            ptrace::set_regs(tid, &regs)?;
+        }
+        ptrace::detach(tid, signal)
+    };
+    change().or_else(|_: Errno| {
+        ptrace::await_killed(tid);
+        Ok(())
+    })
 }
 
 /// Lets the program of the call begin, without the rights that it has at home, and has it call execve(2) for itself

@@ -39,12 +39,25 @@ impl Floating {
         address.attributes.extend(ip.is_ipv6().then_some(AddressAttribute::Flags(AddressFlags::NoDad)));
         let announcer = Announcer::open(ip, (device, mac)).during("opening a packet socket")?;
         let floating = Floating { ip, node, address, announcer };
-        floating.renew().during("adding the address").map(|()| floating)
+        floating.renew().and_then(|()| floating.announce()).during("adding the address").map(|()| floating)
     }
 
-    /// Keeps the address for a few seconds more, and announces it.
+    /// Asks the local network whether another machine has the address. This blocks for a moment.
+    pub fn is_taken(ip: IpAddr) -> Result<bool> {
+        let node = Rtnetlink::open().during("opening rtnetlink")?;
+        let (device, _) = devices::local_network(&node, ip)?;
+        let mac = node.device(link(device, Vec::new())).during("looking at the node's device")?.mac;
+        let tap = super::frames::Tap::open(ip, (device, mac)).during("opening a packet socket")?;
+        Ok(tap.probe().during("asking the network for the address")?.is_some())
+    }
+
+    /// Keeps the address for a few seconds more.
     pub fn renew(&self) -> io::Result<()> {
-        self.node.put(Message::NewAddress(self.address.clone()))?;
+        self.node.put(Message::NewAddress(self.address.clone())).map(drop)
+    }
+
+    /// Tells the local network that this node has the address.
+    pub fn announce(&self) -> io::Result<()> {
         self.announcer.send()
     }
 

@@ -1,6 +1,6 @@
 //! The commands' side of the queue's socket. It blocks.
 
-use crate::{Entry, Filter, Opening, Request, Response, Target, frame};
+use crate::{Entry, Filter, Opened, Opening, Request, Response, Target, frame};
 use api::{ApiError, ErrorKind};
 use std::io;
 use std::os::unix::net::UnixStream;
@@ -24,6 +24,10 @@ fn lost(why: &io::Error) -> ApiError {
 
 /// Connects through the daemon at `socket` (see [`api::client::socket_path`]).
 pub fn open(socket: Option<&Path>, opening: &Opening) -> Result<UnixStream, ApiError> {
+    open_with(socket, opening, |_| {})
+}
+
+fn open_with(socket: Option<&Path>, opening: &Opening, on_delay: fn(&str)) -> Result<UnixStream, ApiError> {
     let path = socket_beside(&api::client::socket_path(socket));
     let stream = match UnixStream::connect(&path) {
         Ok(stream) => stream,
@@ -32,8 +36,18 @@ pub fn open(socket: Option<&Path>, opening: &Opening) -> Result<UnixStream, ApiE
             .call(&api::Request::Hello)
             .and_then(|_| UnixStream::connect(&path).map_err(|error| lost(&error)))?,
     };
-    let answer = frame::write(&stream, opening).and_then(|()| frame::read::<Result<(), ApiError>>(&stream));
-    answer.map_err(|error| lost(&error))?.map(|()| stream)
+    frame::write(&stream, opening).map_err(|error| lost(&error))?;
+    while let Opened::NotYet(why) =
+        frame::read::<Result<Opened, ApiError>>(&stream).map_err(|error| lost(&error))??
+    {
+        on_delay(&why);
+    }
+    Ok(stream)
+}
+
+/// The routes that this node's proxy serves, and the copies to which it leads requests. This needs no server.
+pub fn own_routes(socket: Option<&Path>) -> Result<crate::services::Listing, ApiError> {
+    frame::read(open(socket, &Opening::OwnRoutes)?).map_err(|error| lost(&error))
 }
 
 /// A connection to the queue's server.
@@ -44,8 +58,15 @@ pub struct Client {
 }
 
 impl Client {
-    /// Connects.
+    /// Connects. If the server keeps the user waiting, standard error says why.
     pub fn connect(socket: Option<&Path>) -> Result<Client, ApiError> {
+        let stream =
+            open_with(socket, &Opening::Server, |why| eprintln!("mosq: waiting for the queue: {why}"))?;
+        Ok(Client { stream, socket: socket.map(PathBuf::from) })
+    }
+
+    /// Connects without a word, for a command that outlasts the server's absence.
+    pub fn reconnect(socket: Option<&Path>) -> Result<Client, ApiError> {
         Ok(Client { stream: open(socket, &Opening::Server)?, socket: socket.map(PathBuf::from) })
     }
 
@@ -93,12 +114,29 @@ impl Client {
 
     /// Like [`Client::list`], but only the result of `convert` is kept of each entry.
     pub fn list_as<T>(&mut self, filter: Filter, convert: impl Fn(Entry) -> T) -> Result<Vec<T>, ApiError> {
-        self.send(&Request::List(filter))?;
         let mut all = Vec::new();
+        self.list_in_parts(filter, |entries| all.extend(entries.into_iter().map(&convert))).map(|()| all)
+    }
+
+    /// Like [`Client::list`], but hands the entries over as they arrive. See [`Request::List`] for their order.
+    pub fn list_in_parts(
+        &mut self,
+        filter: Filter,
+        mut take: impl FnMut(Vec<Entry>),
+    ) -> Result<(), ApiError> {
+        self.send(&Request::List(filter))?;
         while let Response::Entries(entries) = self.receive()? {
-            all.extend(entries.into_iter().map(&convert));
+            take(entries);
         }
-        Ok(all)
+        Ok(())
+    }
+
+    /// See [`crate::Places`].
+    pub fn places(&mut self) -> Result<crate::Places, ApiError> {
+        match self.call(&Request::Places)? {
+            Response::Places(places) => Ok(places),
+            _ => Err(lost(&io::Error::other("its answer is of another kind"))),
+        }
     }
 
     /// The services and their routes.
@@ -117,7 +155,7 @@ impl Client {
                 Err(error) if error.kind != ErrorKind::NodeDown => return Err(error),
                 _ => std::thread::sleep(Duration::from_millis(500)),
             }
-            if let Ok(again) = Client::connect(self.socket.as_deref()) {
+            if let Ok(again) = Client::reconnect(self.socket.as_deref()) {
                 *self = again;
             }
         }

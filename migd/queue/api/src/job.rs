@@ -193,6 +193,8 @@ pub struct Launch {
     pub append: bool,
     /// Whose variables it gets.
     pub dialect: Dialect,
+    /// The symbolic links on the way to its folder and files: see [`crate::links`].
+    pub links: Vec<crate::links::Link>,
 }
 
 /// See [`Launch`].

@@ -12,6 +12,7 @@ pub mod gpus;
 mod indices;
 mod job;
 pub mod journal;
+pub mod links;
 mod listing;
 pub mod pattern;
 mod request;
@@ -28,7 +29,7 @@ pub use job::{
 pub use listing::{
     Details, Entry, Exit, Filter, NodeEntry, Overview, QueueEntry, Reason, State, StepEntry, Sum, Tasks,
 };
-pub use request::{Action, Change, Opening, Outcome, Request, Response, Target};
+pub use request::{Action, Change, Opened, Opening, Outcome, Places, Request, Response, Restored, Target};
 pub use text::Text;
 
 /// The most bytes of a script.

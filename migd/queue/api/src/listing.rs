@@ -65,6 +65,12 @@ pub enum Reason {
     TooLarge,
     /// The queue has restarted, and a node has not yet told what it runs.
     Recovery,
+    /// The database has lost changes, so the task may have run already. It waits for a release.
+    MayHaveRun,
+    /// The job's record in the database is damaged or forged, or its variables have expired.
+    Damaged,
+    /// It is a task of Grid Engine that has ended with the status 100. It waits for a release.
+    Error,
 }
 
 /// How a task's first process has ended.
@@ -165,6 +171,8 @@ pub struct Entry {
     pub note: Option<String>,
     /// It has no program, and runs nothing but steps.
     pub is_allocation: bool,
+    /// See [`Spec`].
+    pub no_requeue: bool,
     /// It was cancelled while it was held, or waited for other jobs or for its time.
     pub was_held_back: bool,
     /// Its steps, in the order of their numbers. Absent: it has not started, or [`Filter::with_steps`] is not set.
@@ -331,6 +339,8 @@ pub struct NodeEntry {
     pub is_up: bool,
     /// It takes no new jobs.
     pub is_draining: bool,
+    /// The fault for which it has closed itself. It opens again when that is mended.
+    pub trouble: Option<String>,
     /// CPUs.
     pub cpus: (u32, u32),
     /// Memory, bytes.

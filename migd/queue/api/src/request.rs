@@ -6,7 +6,7 @@ use crate::{
 use api::ApiError;
 use serde::{Deserialize, Serialize};
 
-/// The first frame of a connection. The daemon answers it with a `Result<(), ApiError>`.
+/// The first frame of a connection. The daemon answers it with a `Result<Opened, ApiError>`.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub enum Opening {
     /// [`Request`]s follow, one after the other.
@@ -15,6 +15,36 @@ pub enum Opening {
     ServerIfUsed,
     /// A [`crate::step::StepCall`] follows, for the launcher of this node.
     Launcher(String),
+    /// Asks for the routes that this node's proxy serves. A [`crate::services::Listing`] follows.
+    OwnRoutes,
+}
+
+/// The daemon's answer to an [`Opening`].
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub enum Opened {
+    /// The connection is ready.
+    Ready,
+    /// The server cannot be reached for this reason. The daemon keeps trying, and answers again.
+    NotYet(String),
+}
+
+/// What a user's command needs to choose the folder for a service's logs and checkpoints.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+pub struct Places {
+    /// The setting `shared`.
+    pub shared: Vec<std::path::PathBuf>,
+    /// A name that is always the same for this user, and that nobody else can guess.
+    pub secret_name: String,
+}
+
+impl Places {
+    /// The mode of a user's folder for services: it cannot be listed.
+    pub const MODE: u32 = 0o300;
+
+    /// That folder, if it lies in this one.
+    pub fn folder_in(base: &std::path::Path, uid: u32) -> std::path::PathBuf {
+        base.join(format!(".mos-services-{uid}"))
+    }
 }
 
 /// A job, or some of its tasks: `12`, `12_3` or `12_[1-5]`. The own number of an array's task stands for that task.
@@ -65,7 +95,8 @@ pub enum Request {
     Steps(Vec<crate::StepEntry>),
     /// Ends the allocation of this connection, with this exit.
     Finish(crate::Exit),
-    /// Answered with any number of [`Response::Entries`], in no order, and then [`Response::Done`].
+    /// Answered with any number of [`Response::Entries`], and then [`Response::Done`]. With [`Filter::ended_since_ms`], they come in
+    /// their [order](Entry::order).
     List(Filter),
     /// Answered with [`Response::Details`].
     Show(Target),
@@ -81,6 +112,16 @@ pub enum Request {
     Services,
     /// Answered with [`Response::Done`] when the change is on disk.
     Serve(Box<crate::services::Wish>),
+    /// Answered with [`Response::Places`].
+    Places,
+    /// Makes the user's [folder for services](Places::folder_in) in a shared folder that only root can write. Answered with
+    /// [`Response::Done`], whether or not that could be done.
+    MakeFolder(std::path::PathBuf),
+    /// Root asks for the queue's state. Answered with any number of [`Response::Bytes`], and then [`Response::Done`].
+    Backup,
+    /// Root sends the next bytes of a backup, which is answered with [`Response::Done`]. No bytes are its end, which is answered with
+    /// [`Response::Restored`].
+    Restore(crate::Text),
 }
 
 /// What the owner of a job, or root, can do with it.
@@ -178,4 +219,21 @@ pub enum Response {
     Overview(Overview),
     /// See [`Request::Services`].
     Services(crate::services::Listing),
+    /// See [`Request::Places`].
+    Places(Places),
+    /// A part of a backup.
+    Bytes(crate::Text),
+    /// The backup is in the database, and the server starts again.
+    Restored(Restored),
+}
+
+/// What a backup has added to the database.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Restored {
+    /// The number of jobs that were missing, incomplete or damaged.
+    pub jobs: u64,
+    /// The number of services.
+    pub services: u64,
+    /// The number of those jobs that wait for a release, because they may have run since the backup.
+    pub held: u64,
 }

@@ -10,10 +10,10 @@ use std::ops::Range;
 
 /// The ports that copies get as `$PORT`. They lie below those that the kernel gives to clients.
 pub const PORTS: Range<u16> = 20_000..30_000;
-/// The most copies of all services together, and the most services and routes.
-pub const MAX_COPIES: u32 = 1000;
-/// See [`MAX_COPIES`].
-pub const MAX_ROUTES: usize = 1000;
+/// The most copies that one user's services have together, and the most routes.
+pub const MOST_OF_USER: u64 = 1000;
+/// The same for the whole cluster.
+pub const MOST_OF_CLUSTER: u64 = 10 * MOST_OF_USER;
 /// The most bytes of a route's path, and of the path of a check.
 const MAX_PATH: usize = 500;
 
@@ -228,11 +228,13 @@ pub enum Health {
     Failing,
     /// It finishes its requests before it moves or ends.
     Leaving,
+    /// A long request keeps it from answering its check, or from leaving. It gets requests only if no other copy is healthy.
+    Busy,
 }
 
 impl fmt::Display for Health {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        ["waiting", "starting", "healthy", "failing", "leaving"][*self as usize].fmt(out)
+        ["waiting", "starting", "healthy", "failing", "leaving", "busy"][*self as usize].fmt(out)
     }
 }
 
@@ -296,6 +298,8 @@ pub struct ProxyState {
     pub taken_ports: BTreeSet<u16>,
     /// The addresses of routes that the node has.
     pub addresses: BTreeSet<IpAddr>,
+    /// The addresses of routes for which a machine outside of the cluster answers.
+    pub foreign_addresses: BTreeSet<IpAddr>,
 }
 
 /// All services and routes.

@@ -1,20 +1,22 @@
-//! A run that is the copy of a service. Beside the run, tasks renew its lease, end it when that is over, and check its health.
+//! A run that is the copy of a service. Beside the run, tasks keep its lease and check its health.
 
 use super::checkpoints::Checkpoints;
 use super::files::Scratch;
 use super::gpus::CheckGroup;
-use super::health::{self, Demand};
-use super::run::Run;
+use super::health::{self, Demand, Failure};
+use super::lease::Lease;
+use super::place::Place;
+use super::run::{Refusal, Run};
 use super::spawn::GO;
 use super::{Launcher, Message, program};
-use crate::link::{Cause, Claim, Duty, End, Part, RunOrder, RunReport, Serial, ToDaemon, Work};
+use crate::link::{Cause, CopyOrder, CopyState, Duty, End, Part, RunReport, Serial, ToDaemon, Work};
 use api::quantity;
-use loadsched::services::LEASE_MS;
+use linux::sock_diag::{self, InetSocket};
 use nix::sched::{CloneFlags, setns, unshare};
 use queue_api::Text;
-use queue_api::services::Health;
+use queue_api::services::{Check, Health};
 use std::cell::{Cell, RefCell};
-use std::collections::HashMap;
+use std::collections::BTreeSet;
 use std::fs::File;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpListener};
@@ -22,56 +24,37 @@ use std::rc::Rc;
 use std::time::Duration;
 use tokio::net::UnixStream;
 use tokio::sync::mpsc::UnboundedReceiver;
-use tokio::sync::oneshot;
-use tokio::time::{Instant, sleep, sleep_until, timeout};
+use tokio::time::{Instant, sleep, sleep_until};
 
-/// How often a lease is renewed, how long an answer may take, and how long a start waits for its lease.
-const RENEW_EVERY: Duration = Duration::from_millis(600);
-const RENEW_LIMIT: Duration = Duration::from_secs(1);
-const LEASE_LIMIT: Duration = Duration::from_secs(15);
 /// The pause between two checks, and between two looks while something is awaited.
 const CHECK_EVERY: Duration = Duration::from_secs(1);
 const SOON: Duration = Duration::from_millis(40);
 /// After so many failed checks in a row a copy gets no requests, and after so long it is ended.
 const FAILURES: u32 = 2;
 const FAILING_LIMIT: Duration = Duration::from_secs(15);
-/// How long the proxies take to hear that a copy leaves, and how long its connections may take to end before a move and before its end.
+/// How long a copy has to run before a check counts that does not ask the copy itself.
+const LEAST_LIFE: Duration = Duration::from_millis(500);
+/// The states of TCP sockets, as bits. Those that are open are all but `TIME_WAIT`, `CLOSE` and `LISTEN`.
+const ESTABLISHED: u32 = 1 << 1;
+const LISTENING: u32 = 1 << 10;
+const OPEN: u32 = !(1 << 6 | 1 << 7 | LISTENING);
+/// How long the proxies take to hear that a copy leaves, and how long its connections may take to end before a move and before its
+/// end. Only [transfers](crate::transfers) get more time.
 const NOTICE: Duration = Duration::from_millis(300);
 const BEFORE_MOVE: Duration = Duration::from_secs(3);
 const BEFORE_END: Duration = Duration::from_secs(10);
 /// Longer than any move or end.
 const FOR_GOOD: Duration = Duration::from_hours(24);
 
-/// The requests for leases that wait for the daemon's answer, by their numbers.
-#[derive(Default)]
-pub struct Leases {
-    asked: Cell<u64>,
-    waiting: RefCell<HashMap<u64, oneshot::Sender<bool>>>,
-}
-
-impl Leases {
-    pub fn answer(&self, number: u64, is_granted: bool) {
-        let _ = self.waiting.borrow_mut().remove(&number).map(|waiter| waiter.send(is_granted));
-    }
-
-    async fn ask(&self, launcher: &Launcher, claim: &Claim) -> bool {
-        let ((tell, told), number) = (oneshot::channel(), self.asked.replace(self.asked.get() + 1));
-        self.waiting.borrow_mut().retain(|_, waiter| !waiter.is_closed());
-        self.waiting.borrow_mut().insert(number, tell);
-        launcher.tell_daemon(ToDaemon::Lease(number, claim.clone()))
-            && matches!(timeout(RENEW_LIMIT, told).await, Ok(Ok(true)))
-    }
-}
-
 pub struct Copy {
     launcher: Rc<Launcher>,
     serial: Serial,
-    duty: Duty,
+    duty: Rc<Duty>,
     endpoint: SocketAddr,
     checkpoints: Option<Checkpoints>,
-    /// The end of its lease, once it has had one.
-    leased_until: Cell<Option<Instant>>,
-    has_lapsed: Cell<bool>,
+    lease: Lease,
+    /// See [`CopyOrder::Hurry`].
+    must_hurry: Cell<bool>,
     /// Since when its program runs here.
     begun: Cell<Option<Instant>>,
     /// It gets no requests and no checks until then.
@@ -97,19 +80,42 @@ fn in_network<T>(
 impl Copy {
     pub fn new(launcher: &Rc<Launcher>, part: &Part, duty: Duty) -> Rc<Copy> {
         let ip = duty.service.address.or(part.placement.address).unwrap_or(Ipv4Addr::LOCALHOST.into());
-        Rc::new(Copy {
+        let duty = Rc::new(duty);
+        let copy = Rc::new(Copy {
             launcher: Rc::clone(launcher),
             serial: part.serial,
             endpoint: SocketAddr::new(ip, duty.port),
             checkpoints: Checkpoints::of(&duty),
-            duty,
-            leased_until: Cell::new(None),
-            has_lapsed: Cell::new(false),
+            lease: Lease::new(duty.claim.clone()),
+            duty: Rc::clone(&duty),
+            must_hurry: Cell::new(false),
             begun: Cell::new(None),
             away_until: Cell::new(Instant::now()),
             verdict: RefCell::default(),
             evacuator: RefCell::default(),
-        })
+        });
+        launcher
+            .runs
+            .borrow_mut()
+            .entry(part.serial)
+            .and_modify(|slot| slot.copy = Some((duty, Rc::downgrade(&copy))));
+        copy
+    }
+
+    pub fn obey(&self, order: CopyOrder) {
+        match order {
+            CopyOrder::Lease(claim) => self.lease.set_claim(claim),
+            CopyOrder::Hurry => self.must_hurry.set(true),
+        }
+    }
+
+    pub fn is_frozen(&self) -> bool {
+        self.lease.is_frozen()
+    }
+
+    /// Notes that its program runs, on this node or as a guest.
+    pub fn note_begun(&self) {
+        self.begun.set(Some(Instant::now()));
     }
 
     pub fn port(&self) -> u16 {
@@ -122,7 +128,7 @@ impl Copy {
 
     /// The variables of its program and of its checks.
     pub fn variables(&self) -> Vec<Text> {
-        let Duty { service, number, port, .. } = &self.duty;
+        let Duty { service, number, port, .. } = &*self.duty;
         let told = [
             format!("PORT={port}"),
             format!("MOS_ADDRESS={}", self.endpoint.ip()),
@@ -135,54 +141,19 @@ impl Copy {
     /// Follows the copy's run to its end.
     pub async fn attend(self: Rc<Self>, run: impl Future<Output = End>) -> End {
         let beside = async {
-            tokio::join!(self.renew(), self.enforce_lease(), self.check());
+            tokio::join!(self.lease.keep(&self.launcher, self.serial), self.check());
             std::future::pending().await
         };
-        let end = tokio::select! { end = run => end, never = beside => never };
-        match self.has_lapsed.get() {
-            true => End { cause: Cause::Lost, exit: None, note: Some(self.cut_off()), ..end },
-            false => end,
-        }
+        tokio::select! { end = run => end, never = beside => never }
     }
 
     fn cut_off(&self) -> String {
         format!("too few nodes have agreed that it runs on {}", self.launcher.node)
     }
 
-    async fn renew(&self) {
-        let Some(claim) = &self.duty.claim else { return };
-        loop {
-            let asked = Instant::now();
-            if self.launcher.leases.ask(&self.launcher, claim).await {
-                self.leased_until.set(Some(asked + Duration::from_millis(LEASE_MS)));
-            }
-            sleep_until(asked + RENEW_EVERY / if self.leased_until.get().is_some() { 1 } else { 4 }).await;
-        }
-    }
-
-    /// Kills the copy's processes from the end of its lease on, whatever its run is doing.
-    async fn enforce_lease(&self) {
-        while self.duty.claim.is_some() {
-            self.has_lapsed
-                .update(|has| has || self.leased_until.get().is_some_and(|until| until <= Instant::now()));
-            if let Some(place) = self.launcher.place_of(self.serial).filter(|_| self.has_lapsed.get()) {
-                place.group.empty().await;
-            }
-            sleep_until(
-                self.leased_until.get().filter(|_| !self.has_lapsed.get()).unwrap_or(Instant::now() + SOON),
-            )
-            .await;
-        }
-    }
-
     /// Waits until the copy may run here.
     pub async fn await_lease(&self) -> Result<(), String> {
-        let granted = async {
-            while self.duty.claim.is_some() && self.leased_until.get().is_none() {
-                sleep(SOON / 4).await;
-            }
-        };
-        timeout(LEASE_LIMIT, granted).await.map_err(|_| self.cut_off())
+        self.lease.await_first().await.then_some(()).ok_or_else(|| self.cut_off())
     }
 
     /// Starts the copy, and follows it to its end.
@@ -192,11 +163,7 @@ impl Copy {
         work: Rc<Work>,
         mut messages: UnboundedReceiver<Message>,
     ) -> End {
-        let unfit = |why| End {
-            cause: Cause::Unfit,
-            note: Some(format!("{} could not start it: {why}", self.launcher.node)),
-            ..End::default()
-        };
+        let unfit = async |why: String| self.launcher.refuse(why).await;
         let prepare = async {
             self.await_lease().await?;
             if self.address().is_none() {
@@ -209,9 +176,8 @@ impl Copy {
                 None => Ok(false),
             }
         };
-        let stop = async {
-            while !matches!(messages.recv().await, None | Some(Message::Order(RunOrder::Stop { .. }))) {}
-        };
+        let mut early = Default::default();
+        let stop = super::run::await_stop(&mut messages, &mut early);
         let goes_on = tokio::select! { prepared = prepare => prepared, () = stop => return End { cause: Cause::Stopped, ..End::default() } };
         let scratch = Scratch::new(part.placement.number);
         let made = goes_on.and_then(|goes_on| {
@@ -220,7 +186,7 @@ impl Copy {
         });
         let run = match made {
             Ok(run) => run,
-            Err(why) => return unfit(why),
+            Err(why) => return unfit(why).await,
         };
         if let (Some(ip), Some(child)) = (self.address(), &run.child)
             && child.reach_gate().await
@@ -228,27 +194,26 @@ impl Copy {
             let request = ToDaemon::Address(child.pid, ip, run.part.placement.restarts > 0);
             if let Err(why) = self.launcher.ask_daemon(child.pid, request).await {
                 run.finish().await;
-                return unfit(why);
+                return unfit(why).await;
             }
             child.signal(GO as i32);
         }
-        self.begun.set(Some(Instant::now()));
-        run.follow(messages).await
+        run.follow(messages, early).await
     }
 
-    fn spawn(&self, mut run: Run, goes_on: bool) -> io::Result<Run> {
-        let start = || program::start(&self.launcher, &run.place, &run.part, Some(self));
-        run.child = Some(match &self.checkpoints {
+    fn spawn(&self, mut run: Run, goes_on: bool) -> Result<Run, Refusal> {
+        let start = || program::start(&self.launcher, &run.place, &run.part, Some(self), true);
+        let child = match &self.checkpoints {
             Some(checkpoints) if goes_on => checkpoints.restore(&run.place)?,
             _ if self.address().is_some() => in_network(|| Ok(unshare(CloneFlags::CLONE_NEWNET)?), start)?,
             _ => start()?,
-        });
+        };
+        run.set_child(child);
         Ok(run)
     }
 
     /// Notes that the copy has come from another home, below this process.
     pub fn arrive(&self, pid: i32) {
-        self.begun.set(Some(Instant::now()));
         self.address().map(|ip| self.launcher.tell_daemon(ToDaemon::Address(pid, ip, true)));
     }
 
@@ -256,28 +221,106 @@ impl Copy {
         Instant::now() < self.away_until.get()
     }
 
+    fn report(&self, health: Health, runnable: f64) {
+        let state = CopyState { health, runnable, has_claim: self.lease.is_needed() };
+        self.launcher.report(self.serial, RunReport::Health(state));
+    }
+
+    /// Does something in the copy's network namespace.
+    fn in_its_network<T: Default>(&self, look: impl FnOnce() -> T) -> T {
+        let Some(place) = self.launcher.place_of(self.serial).filter(|_| self.address().is_some()) else {
+            return look();
+        };
+        let enter = || {
+            let pid = place.group.members().pop().ok_or(io::ErrorKind::NotFound)?;
+            Ok(setns(File::open(format!("/proc/{pid}/ns/net"))?, CloneFlags::CLONE_NEWNET)?)
+        };
+        in_network(enter, || Ok(look())).unwrap_or_default()
+    }
+
+    /// The sockets at its port that are in one of these states.
+    fn sockets(&self, states: u32) -> Vec<InetSocket> {
+        let mut all = self.in_its_network(|| sock_diag::tcp_sockets(states).unwrap_or_default());
+        all.retain(|socket| socket.local().port() == self.duty.port);
+        all
+    }
+
+    /// The cookies of the connections that it has accepted, and whose clients are still there.
+    fn clients(&self) -> BTreeSet<u64> {
+        self.sockets(ESTABLISHED).iter().filter(|socket| socket.ino != 0).map(InetSocket::cookie).collect()
+    }
+
+    /// Fails if another user's program listens at its port. That would pass the check, and get the requests.
+    fn check_listeners(&self, place: &Place) -> Result<(), Failure> {
+        let is_held = |socket: &InetSocket| {
+            let name = format!("socket:[{}]", socket.ino);
+            let holds = |pid: i32| {
+                linux::proc::fds(pid).iter().any(|fd| {
+                    linux::proc::link(pid, &format!("fd/{fd}")).is_ok_and(|to| to == name.as_bytes())
+                })
+            };
+            place.processes().into_iter().any(holds)
+        };
+        let is_foreign = |socket: &InetSocket| {
+            let ip = socket.local().ip();
+            (ip.is_unspecified() || ip == self.endpoint.ip())
+                && ![0, place.work.owner.uid].contains(&socket.uid)
+                && !is_held(socket)
+        };
+        match self.sockets(LISTENING).iter().any(is_foreign) {
+            true => Err(Failure::Wrong(format!("another user's program listens at port {}", self.duty.port))),
+            false => Ok(()),
+        }
+    }
+
     async fn check(&self) {
         let (mut health, mut failures, mut passed) = (Health::Starting, 0, None);
         let (mut demand, mut told) = (Demand::default(), Instant::now());
         let mut check_group = CheckGroup::default();
+        // The clients that it has had when it has stopped answering in time, and since when.
+        let mut slow: Option<(BTreeSet<u64>, Instant)> = None;
         loop {
+            let is_out = || self.is_away() || self.is_frozen();
             let (Some(begun), Some(place), false) =
-                (self.begun.get(), self.launcher.place_of(self.serial), self.is_away())
+                (self.begun.get(), self.launcher.place_of(self.serial), is_out())
             else {
-                // The server has heard that it leaves.
-                health = if self.is_away() { Health::Leaving } else { health };
+                if self.is_away() {
+                    // The server has heard that it leaves.
+                    health = Health::Leaving;
+                } else if self.is_frozen()
+                    && std::mem::replace(&mut health, Health::Failing) != Health::Failing
+                {
+                    self.report(health, 0.0);
+                }
                 passed = passed.map(|_| Instant::now());
                 sleep(SOON).await;
                 continue;
             };
             let check = &self.duty.service.check;
+            if matches!(check, Check::None | Check::Command(_)) && begun.elapsed() < LEAST_LIFE {
+                drop(place);
+                sleep_until(begun + LEAST_LIFE).await;
+                continue;
+            }
             let group = check_group.confined(check, &self.launcher.groups, &self.launcher.gpus());
             let outcome = health::check(check, self.endpoint, &place.work, &self.variables(), group).await;
+            let outcome = outcome.and_then(|()| self.check_listeners(&place));
             let (before, runnable) = (health, demand.runnable(&place.group.members()));
             drop(place);
+            match (&outcome, &mut slow) {
+                (Err(Failure::Slow), Some((clients, _))) => *clients = &*clients & &self.clients(),
+                (Err(Failure::Slow), None) => slow = Some((self.clients(), Instant::now())),
+                _ => slow = None,
+            }
+            let is_at_work = |(clients, since): &(BTreeSet<u64>, Instant)| {
+                !clients.is_empty() && since.elapsed() < self.launcher.transfer_limit
+            };
             match outcome {
-                _ if self.is_away() => continue,
+                _ if is_out() => continue,
                 Ok(()) => (health, failures, passed) = (Health::Healthy, 0, Some(Instant::now())),
+                Err(_) if passed.is_some() && slow.as_ref().is_some_and(is_at_work) => {
+                    (health, failures, passed) = (Health::Busy, 0, Some(Instant::now()))
+                }
                 Err(why) => {
                     failures += 1;
                     health = if passed.is_some() && failures >= FAILURES { Health::Failing } else { health };
@@ -290,12 +333,12 @@ impl Copy {
                 }
             }
             if health != before || told.elapsed() >= CHECK_EVERY {
-                self.launcher.report(self.serial, RunReport::Health(health, runnable));
+                self.report(health, runnable);
                 told = Instant::now();
             }
             let next = Instant::now()
                 + if passed.is_none() { (begun.elapsed() / 8).clamp(SOON, CHECK_EVERY) } else { CHECK_EVERY };
-            while Instant::now() < next && !self.is_away() {
+            while Instant::now() < next && !is_out() {
                 sleep_until(next.min(Instant::now() + NOTICE / 2)).await;
             }
         }
@@ -306,28 +349,42 @@ impl Copy {
         self.verdict.take()
     }
 
-    /// Has the proxies send the copy no more requests, and waits for the end of its connections.
+    /// Tells the proxies to send the copy no more requests, and waits for the end of its connections: up to `limit`, and longer for
+    /// transfers. While it waits for those, it takes the requests that no other copy can.
     async fn withdraw(&self, limit: Duration) {
-        /// All states of TCP but `TIME_WAIT`, `CLOSE` and `LISTEN`.
-        const OPEN: u32 = !(1 << 6 | 1 << 7 | 1 << 10);
-        let (begun, pids) =
-            (Instant::now(), self.launcher.place_of(self.serial).map(|place| place.group.members()));
-        self.away_until.set(begun + FOR_GOOD);
-        self.launcher.report(self.serial, RunReport::Health(Health::Leaving, 0.0));
-        let enter = || match pids.iter().flatten().next_back().filter(|_| self.address().is_some()) {
-            Some(pid) => Ok(setns(File::open(format!("/proc/{pid}/ns/net"))?, CloneFlags::CLONE_NEWNET)?),
-            None => Ok(()),
-        };
+        let deadline = Instant::now() + self.launcher.transfer_limit;
+        self.away_until.set(deadline + FOR_GOOD);
+        // A socket without a descriptor waits to be accepted, or the copy has closed it.
         let has_connections = || {
-            let all = in_network(enter, || Ok(linux::sock_diag::tcp_sockets(OPEN)?)).unwrap_or_default();
-            // A socket without a descriptor waits to be accepted, or the copy has closed it.
-            all.iter().any(|socket| {
-                socket.local().port() == self.duty.port && (socket.ino != 0 || socket.state == 1)
-            })
+            self.sockets(OPEN)
+                .iter()
+                .any(|socket| socket.ino != 0 || socket.state == 1 || socket.outgoing > 1)
         };
-        sleep(NOTICE).await;
-        while has_connections() && begun.elapsed() < limit {
-            sleep(SOON).await;
+        let transfers = || match Instant::now() < deadline && !self.must_hurry.get() && !self.is_frozen() {
+            true => self.in_its_network(|| crate::transfers::under_way(|at| at.port() == self.duty.port)),
+            false => BTreeSet::new(),
+        };
+        loop {
+            let begun = Instant::now();
+            self.report(Health::Leaving, 0.0);
+            sleep(NOTICE).await;
+            while has_connections() && begun.elapsed() < limit {
+                sleep(SOON).await;
+            }
+            let mut awaited = transfers();
+            if awaited.is_empty() {
+                return;
+            }
+            tracing::info!(
+                service = self.duty.service.name,
+                transfers = awaited.len(),
+                "a copy waits for its transfers"
+            );
+            while !awaited.is_empty() {
+                self.report(Health::Busy, 0.0);
+                sleep(NOTICE).await;
+                awaited = &awaited & &transfers();
+            }
         }
     }
 
@@ -336,10 +393,11 @@ impl Copy {
     }
 
     /// Readies the copy for another home. Only one with an address takes connections along.
-    pub async fn prepare_move(&self) {
+    pub async fn prepare_move(&self) -> Result<(), String> {
         if self.address().is_none() {
             self.withdraw(BEFORE_MOVE).await;
         }
+        if self.is_frozen() { Err(self.cut_off()) } else { Ok(()) }
     }
 
     /// Lets the copy get requests again if it `stays`. Otherwise its processes here are about to be killed, unless the daemon has died.

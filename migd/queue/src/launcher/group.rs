@@ -1,8 +1,7 @@
 //! The control groups of runs, in version 1 or 2 (cgroups(7)). A group holds a run to its CPUs, counts its CPU time and its memory,
 //! knows all of its processes, and keeps them from the GPUs of others.
 //!
-//! The kernel's limit on memory is only a brake, well above the reservation: it makes processes wait, and kills none. The launcher
-//! reads what they use, and asks for more.
+//! The kernel's limit on memory is only a [brake](super::memory).
 
 use linux::control_groups::devices::{CharDevice, DeviceFilter, FilterError};
 use machine::scopes::Scope;
@@ -16,10 +15,8 @@ use std::time::Duration;
 
 /// The period of the limit on CPU time, µs.
 const PERIOD_US: u64 = 100_000;
-/// How far the brake is above the reservation, bytes: more than a process can touch between two looks.
-const BRAKE_ABOVE: u64 = 1 << 30;
 
-/// The CPUs and the bytes of a group; 0 CPUs are no limit. `None`: it has no limits, as a process that moves must not.
+/// The CPUs and the brake of a group; 0 CPUs are no limit. `None`: it has no limits, as a process that moves must not.
 pub type Limits = Option<(u32, u64)>;
 
 /// Makes groups, and keeps those of short runs for the next ones: making one takes longer than such a run.
@@ -119,7 +116,9 @@ impl Groups {
     /// A group without processes. It may still deny the devices that it denied to its last run.
     pub fn take(&self, limits: Limits) -> io::Result<Group> {
         let mut idle = self.idle.borrow_mut();
-        if let Some(at) = idle.iter().position(|group| group.limits.get() == limits) {
+        let cpus = |limits: Limits| limits.map(|(cpus, _)| cpus);
+        if let Some(at) = idle.iter().position(|group| cpus(group.limits.get()) == cpus(limits)) {
+            idle[at].limit(limits);
             return Ok(idle.swap_remove(at));
         }
         let name = self.made.replace(self.made.get() + 1).to_string();
@@ -168,22 +167,31 @@ impl Group {
     }
 
     pub fn limit(&self, limits: Limits) {
-        if self.limits.replace(limits) == limits {
-            return;
-        }
         let figures =
-            limits.map(|(cpus, bytes)| (u64::from(cpus) * PERIOD_US, bytes.saturating_add(BRAKE_ABOVE)));
-        let texts = |none: &str| {
-            let text = |figure: u64| if figure == 0 { none.into() } else { figure.to_string() };
-            figures.map_or((text(0), text(0)), |(quota, brake)| (text(quota), text(brake)))
-        };
-        for ((quota, brake), names) in [
-            (texts("-1"), ["cpu.cfs_quota_us", "memory.limit_in_bytes"]),
-            (texts("max"), ["cpu.max", "memory.high"]),
-        ] {
-            self.write(names[0], &quota);
-            self.write(names[1], &brake);
+            |limits: Limits| limits.map_or([0; 2], |(cpus, brake)| [u64::from(cpus) * PERIOD_US, brake]);
+        let changes = figures(self.limits.replace(limits)).into_iter().zip(figures(limits));
+        let names = [["cpu.cfs_quota_us", "cpu.max"], ["memory.limit_in_bytes", "memory.high"]];
+        for ((_, figure), names) in changes.zip(names).filter(|((old, new), _)| old != new) {
+            for (name, none) in names.into_iter().zip(["-1", "max"]) {
+                self.write(name, &if figure == 0 { none.into() } else { figure.to_string() });
+            }
         }
+    }
+
+    pub fn limits(&self) -> Limits {
+        self.limits.get()
+    }
+
+    /// Whether its processes wait at the brake.
+    pub fn is_braked(&self) -> bool {
+        let Some((_, brake)) = self.limits.get() else { return false };
+        let stat = self.read("memory.stat");
+        let held: u64 = ["anon", "shmem", "kernel"].iter().filter_map(|name| figure(&stat, name)).sum();
+        figure(&self.read("memory.oom_control"), "under_oom").map_or(held >= brake, |waiters| waiters > 0)
+    }
+
+    fn read(&self, name: &str) -> String {
+        self.folders.iter().find_map(|folder| fs::read_to_string(folder.join(name)).ok()).unwrap_or_default()
     }
 
     /// Denies exactly these devices, also while the group has processes.
@@ -211,11 +219,7 @@ impl Group {
 
     /// The memory that no file on a disk backs, bytes.
     pub fn memory(&self) -> u64 {
-        let text = self
-            .folders
-            .iter()
-            .find_map(|folder| fs::read_to_string(folder.join("memory.stat")).ok())
-            .unwrap_or_default();
+        let text = self.read("memory.stat");
         ["rss", "anon", "shmem"].iter().filter_map(|name| figure(&text, name)).sum()
     }
 }

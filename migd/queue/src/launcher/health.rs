@@ -10,7 +10,7 @@ use std::io;
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::TcpStream;
+use tokio::net::{TcpSocket, TcpStream};
 use tokio::time::timeout;
 
 /// How long a check may take.
@@ -18,17 +18,37 @@ const LIMIT: Duration = Duration::from_secs(5);
 /// The most bytes of an answer that are read.
 const MOST_READ: u64 = 1 << 20;
 
-/// Checks a copy once. An error says what is wrong.
+/// Why a copy has not passed a check.
+#[derive(Debug, thiserror::Error)]
+pub enum Failure {
+    /// It may be at work for a client.
+    #[error("it has not answered within {} s", LIMIT.as_secs())]
+    Slow,
+    #[error("{0}")]
+    Wrong(String),
+}
+
+/// Finds out whether a port takes connections, without one that its server could accept: the handshake's last step is held back, and a
+/// reset is sent in its place. MariaDB and sshd count a client that hangs up without a word against its address.
+pub async fn knock(at: SocketAddr) -> io::Result<()> {
+    let socket = if at.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
+    let options = socket2::SockRef::from(&socket);
+    options.set_tcp_quickack(false)?;
+    options.set_linger(Some(Duration::ZERO))?;
+    socket.connect(at).await.map(drop)
+}
+
+/// Checks a copy once.
 pub async fn check(
     check: &Check,
     endpoint: SocketAddr,
     work: &Work,
     variables: &[Text],
     group: Option<&Group>,
-) -> Result<(), String> {
+) -> Result<(), Failure> {
     let ask = async {
+        let Check::Http(path) = check else { return knock(endpoint).await };
         let mut stream = TcpStream::connect(endpoint).await?;
-        let Check::Http(path) = check else { return Ok(()) };
         stream
             .write_all(
                 format!("GET {path} HTTP/1.0\r\nHost: {endpoint}\r\nUser-Agent: migd\r\n\r\n").as_bytes(),
@@ -46,8 +66,8 @@ pub async fn check(
         Check::None => Ok(()),
         Check::Command(line) => run(line, work, variables, group).await,
         Check::Tcp | Check::Http(_) => {
-            let outcome = timeout(LIMIT, ask).await.unwrap_or_else(|late| Err(late.into()));
-            outcome.map_err(|error| format!("{endpoint}: {error}"))
+            let outcome = timeout(LIMIT, ask).await.map_err(|_| Failure::Slow)?;
+            outcome.map_err(|error| Failure::Wrong(format!("{endpoint}: {error}")))
         }
     }
 }
@@ -56,7 +76,7 @@ fn status(answer: &[u8]) -> Option<u16> {
     str::from_utf8(answer.strip_prefix(b"HTTP/1.")?.get(2..5)?).ok()?.parse().ok()
 }
 
-async fn run(line: &Text, work: &Work, variables: &[Text], group: Option<&Group>) -> Result<(), String> {
+async fn run(line: &Text, work: &Work, variables: &[Text], group: Option<&Group>) -> Result<(), Failure> {
     let words = [OsStr::new("/bin/sh"), OsStr::new("-c"), line.os()];
     let variables = work.launch.environment.iter().chain(variables).collect();
     let plan = Plan {
@@ -65,18 +85,21 @@ async fn run(line: &Text, work: &Work, variables: &[Text], group: Option<&Group>
         umask: work.launch.umask,
         ..Plan::of(&work.owner, words, work.launch.folder.path())
     };
-    let mut child = plan.spawn().map_err(|error| format!("its check cannot be run: {error}"))?;
-    // The process has to be waited for, even if the copy ends first.
+    let mut child =
+        plan.spawn().map_err(|error| Failure::Wrong(format!("its check cannot be run: {error}")))?;
+    // The process has to be killed in time, even if the copy ends first.
     let ended = tokio::task::spawn_local(async move {
-        if timeout(LIMIT, child.wait()).await.is_err() {
+        let end = timeout(LIMIT, child.wait()).await.ok();
+        if end.is_none() {
             let _ = linux::wait::kill(-child.pid, libc::SIGKILL);
             child.signal(libc::SIGKILL);
+            child.wait().await;
         }
-        child.wait().await.exit.status()
+        end
     });
-    match ended.await.unwrap_or(u8::MAX) {
+    match ended.await.ok().flatten().ok_or(Failure::Slow)?.exit.status() {
         0 => Ok(()),
-        status => Err(format!("its check has the status {status}")),
+        status => Err(Failure::Wrong(format!("its check has the status {status}"))),
     }
 }
 

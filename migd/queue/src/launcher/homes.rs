@@ -124,9 +124,8 @@ impl Launcher {
         run.allow_gpu_copy();
         let Ok((child, mut says)) = take_over(&run.place, daemon) else { return never_ran };
         run.go_on_with(child, &arrival);
-        let stop = async {
-            while !matches!(messages.recv().await, None | Some(Message::Order(RunOrder::Stop { .. }))) {}
-        };
+        let mut early = Default::default();
+        let stop = super::run::await_stop(&mut messages, &mut early);
         if !tokio::select! { said = says.read_u8() => said.is_ok(), () = stop => false } {
             return End { cause: Cause::Unfit, ..run.finish().await };
         }
@@ -139,7 +138,7 @@ impl Launcher {
             copy.arrive(pid);
         }
         self.report(part.serial, link::RunReport::Arrived);
-        run.follow(messages).await
+        run.follow(messages, early).await
     }
 }
 
@@ -163,9 +162,6 @@ impl Run {
             let pid = self.whole_tree()?;
             self.check_devices()?;
             self.allow_gpu_copy();
-            if let Some(copy) = &self.copy {
-                copy.prepare_move().await;
-            }
             if self.is_away() {
                 self.move_to(self.launcher.node.clone()).await?;
             }

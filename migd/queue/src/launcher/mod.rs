@@ -9,18 +9,24 @@
 //! | `step_link` | the connection to the command of those ranks |
 //! | `program`, `place` | the start of a run's first process, and what it shares with those ranks |
 //! | `homes` | runs that leave for another home, or come from one |
-//! | `copy`, `health`, `checkpoints` | a run that is the copy of a service: its lease, its checks, and its checkpoints |
+//! | `copy`, `lease`, `health`, `checkpoints` | a run that is the copy of a service: its lease, its checks, and its checkpoints |
+//! | `fitness`, `memory`, `kept` | whether the node can start jobs, the memory that it can spare, and what it keeps on disk |
 //! | `gpus` | the GPUs that a run may open, and its use of them |
 //! | `notice` | what a job is told of its end |
-//! | `spawn`, `group`, `tree`, `files` | their processes, control groups and files |
+//! | `spawn`, `group`, `tree`, `escapees`, `files` | their processes, control groups and files |
 
 mod checkpoints;
 mod copy;
+mod escapees;
 mod files;
+mod fitness;
 mod gpus;
 mod group;
 mod health;
 mod homes;
+mod kept;
+mod lease;
+mod memory;
 mod notice;
 mod place;
 mod program;
@@ -33,6 +39,8 @@ mod tree;
 pub(crate) use files::Scratch;
 pub use files::scratch_prefix;
 pub use group::{enter_scope, make_cpu_group};
+pub(crate) use health::knock;
+pub(crate) use kept::read_mark;
 
 pub use spawn::gate;
 
@@ -41,13 +49,15 @@ use crate::link::{
     self, Caller, Cause, End, Followed, FromDaemon, Held, Order, Owner, Part, Pulse, Report, RunOrder,
     RunReport,
 };
-use crate::link::{Arrival, CpuQuota, Duty, Serial, ToDaemon, Work};
-use copy::{Copy, Leases};
+use crate::link::{Arrival, CpuQuota, Description, Duty, Mark, Offer, Serial, ToDaemon, Work};
+use copy::Copy;
+use escapees::Tag;
 use files::Images;
+use fitness::Fitness;
 use group::Groups;
-use queue_api::services::ProxyState;
+use queue_api::services::{ProxyState, Route};
 use queue_api::step::{FromLauncher, Step, StepCall};
-use run::Run;
+use run::{Refusal, Run};
 use std::cell::{Cell, Ref, RefCell};
 use std::collections::{BTreeMap, HashMap};
 use std::io;
@@ -56,6 +66,7 @@ use std::rc::Rc;
 use std::time::{Duration, Instant};
 use step_link::{StepLink, StepLinks};
 use tokio::net::{UnixListener, UnixStream};
+use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::{Notify, mpsc, oneshot};
 use tokio::task::spawn_local;
 use tokio::time::{sleep, timeout};
@@ -79,6 +90,15 @@ pub struct Arguments {
     /// The folder for images.
     #[arg(long)]
     images: PathBuf,
+    /// The folder for what it has to remember.
+    #[arg(long)]
+    state: PathBuf,
+    /// See the settings.
+    #[arg(long)]
+    shared: Vec<PathBuf>,
+    /// See the settings.
+    #[arg(long)]
+    transfer_limit_ms: u64,
     /// The control group for runs, in each hierarchy.
     #[arg(long, required = true)]
     group: Vec<PathBuf>,
@@ -108,13 +128,46 @@ enum Message {
 struct Slot {
     held: Held,
     begun: Instant,
-    used_bytes: u64,
+    ended: Option<Instant>,
+    memory: memory::Use,
+    /// Absent: an earlier launcher has had the run.
+    work: Option<Rc<Work>>,
+    copy: Option<(Rc<Duty>, std::rc::Weak<Copy>)>,
     place: std::rc::Weak<place::Place>,
     messages: mpsc::UnboundedSender<Message>,
 }
 
+impl Slot {
+    /// Returns also what the run is told.
+    fn new(held: Held, work: Option<Rc<Work>>) -> (Slot, mpsc::UnboundedReceiver<Message>) {
+        let ((messages, inbox), begun) = (mpsc::unbounded_channel(), Instant::now());
+        let (memory, copy, place) = Default::default();
+        (
+            Slot {
+                ended: held.end.as_ref().map(|_| begun),
+                held,
+                begun,
+                memory,
+                work,
+                copy,
+                place,
+                messages,
+            },
+            inbox,
+        )
+    }
+}
+
 struct Launcher {
     node: String,
+    socket: PathBuf,
+    state: PathBuf,
+    fitness: Fitness,
+    available: memory::Available,
+    mark: RefCell<Mark>,
+    /// The routes of the last table.
+    routes: RefCell<Vec<Route>>,
+    transfer_limit: Duration,
     groups: Groups,
     images: Images,
     kill_wait: Duration,
@@ -131,11 +184,11 @@ struct Launcher {
     pulse: RefCell<Option<Pulse>>,
     /// Those who wait for the end of a move, by PID.
     moves: RefCell<HashMap<i32, oneshot::Sender<Result<(), String>>>>,
-    /// The runs are paused when the node has not been sure for so long that the server has not given it up.
+    /// The runs are paused when the node has been cut off for this long, because the server may then start them elsewhere.
     patience: Duration,
     assured: Cell<Instant>,
     accounts: RefCell<HashMap<(u32, String), Instant>>,
-    leases: Leases,
+    leases: lease::Requests,
     step_links: StepLinks,
     /// What the daemon has told of its proxy.
     proxy: RefCell<ProxyState>,
@@ -156,12 +209,24 @@ pub fn main(arguments: Arguments) -> anyhow::Result<()> {
         if arguments.in_scope {
             enter_scope(&[std::process::id() as i32])?;
         }
+        nix::sys::prctl::set_child_subreaper(true)?;
+        if arguments.socket.exists() {
+            Tag::new(&arguments.socket, 0).end_all_left();
+        }
+        let ended = kept::read_ends(&arguments.state).into_iter().map(|held| (held.part.serial, Slot::new(held, None).0));
         let launcher = Rc::new(Launcher {
             node: arguments.node,
+            socket: arguments.socket.clone(),
+            mark: read_mark(&arguments.state).into(),
+            state: arguments.state,
+            fitness: Fitness::new(arguments.shared)?,
+            available: memory::Available::default(),
+            routes: RefCell::default(),
+            transfer_limit: Duration::from_millis(arguments.transfer_limit_ms),
             groups: Groups::open(arguments.group).await?,
             images: Images(arguments.images),
             kill_wait: Duration::from_millis(arguments.kill_wait_ms),
-            runs: RefCell::default(),
+            runs: RefCell::new(ended.collect()),
             started: Notify::new(),
             echoed: Notify::new(),
             server: RefCell::default(),
@@ -172,13 +237,30 @@ pub fn main(arguments: Arguments) -> anyhow::Result<()> {
             patience: Duration::from_millis(arguments.node_timeout_ms / 2),
             assured: Cell::new(Instant::now()),
             accounts: RefCell::default(),
-            leases: Leases::default(),
+            leases: lease::Requests::default(),
             step_links: StepLinks::default(),
             proxy: RefCell::default(),
         });
         let _ = std::fs::remove_file(&arguments.socket);
         let listener = UnixListener::bind(&arguments.socket)?;
-        tokio::select! { () = Rc::clone(&launcher).accept(listener) => {}, () = launcher.keep_house() => {} }
+        let mut ends = signal(SignalKind::child())?;
+        let collect_orphans = async {
+            while ends.recv().await.is_some() {
+                escapees::orphans();
+                // Most ends are those of the launcher's own children.
+                sleep(Duration::from_millis(20)).await;
+            }
+        };
+        let examine = async {
+            loop {
+                sleep(fitness::EXAMINE_EVERY).await;
+                launcher.fitness.examine().await;
+            }
+        };
+        tokio::select! {
+            _ = async { tokio::join!(Rc::clone(&launcher).accept(listener), launcher.keep_files(), collect_orphans, examine) } => {}
+            () = launcher.until_unneeded() => {}
+        }
         Ok(std::fs::remove_file(&arguments.socket)?)
     })
 }
@@ -210,8 +292,8 @@ impl Launcher {
         }
     }
 
-    /// Returns when the launcher is needed no more.
-    async fn keep_house(&self) {
+    /// Removes old images and idle groups. Returns when the launcher is needed no more.
+    async fn until_unneeded(&self) {
         for second in 0u64.. {
             if second.is_multiple_of(3600) {
                 self.images.expire(|number| {
@@ -252,8 +334,7 @@ impl Launcher {
         if !pulse.is_isolated && !self.must_pause() {
             self.assured.set(Instant::now());
         }
-        let used = self.runs.borrow().iter().map(|(serial, slot)| (*serial, slot.used_bytes)).collect();
-        self.send(Report::Alive(pulse.offer.clone(), used));
+        self.send_alive(&pulse.offer);
         for place in self.runs.borrow().values().filter_map(|slot| slot.place.upgrade()) {
             let mut gpus = place.gpus.borrow_mut();
             gpus.confine(&pulse.gpus, &place.group);
@@ -263,15 +344,47 @@ impl Launcher {
         self.started.notify_waiters();
     }
 
+    fn send_alive(&self, offer: &Offer) {
+        let used = self.runs.borrow().iter().map(|(serial, slot)| (*serial, slot.memory.all)).collect();
+        self.send(Report::Alive(self.fitness.complete(offer), used));
+    }
+
+    /// Examines the node, and tells the server how it is.
+    async fn examine(&self) {
+        self.fitness.examine().await;
+        self.pulse.borrow().iter().for_each(|pulse| self.send_alive(&pulse.offer));
+    }
+
+    /// Closes the node for a while, as it cannot do something that each job needs.
+    fn fail(&self, what: &str, error: &io::Error) -> Refusal {
+        let why = format!("it cannot {what}: {error}");
+        self.fitness.note_failure(why.clone());
+        Refusal::Node(why)
+    }
+
+    /// The end of a run that was not started. The server hears of the node's trouble first, if that is the reason.
+    async fn refuse(&self, why: impl std::fmt::Display) -> End {
+        if self.fitness.obstacle().is_none() {
+            self.fitness.examine().await;
+        }
+        self.pulse.borrow().iter().for_each(|pulse| self.send_alive(&pulse.offer));
+        End {
+            cause: Cause::Unfit,
+            note: Some(format!("{} could not start it: {why}", self.node)),
+            ..End::default()
+        }
+    }
+
     fn must_pause(&self) -> bool {
         self.assured.get().elapsed() > self.patience
     }
 
     async fn serve_server(self: Rc<Self>, epoch: u64, stream: UnixStream) -> io::Result<()> {
+        self.fitness.examine().await;
         let offer = loop {
             let pulsed = self.started.notified();
             if let Some(pulse) = &*self.pulse.borrow() {
-                break pulse.offer.clone();
+                break self.fitness.complete(&pulse.offer);
             }
             pulsed.await;
         };
@@ -286,7 +399,11 @@ impl Launcher {
         self.server.replace((epoch, Some(server)));
         let held =
             |slot: &Slot| Held { ran_ms: slot.begun.elapsed().as_millis() as u64, ..slot.held.clone() };
-        self.send(Report::Hello(offer, self.runs.borrow().values().map(held).collect()));
+        self.send(Report::Hello(
+            offer,
+            self.runs.borrow().values().map(held).collect(),
+            self.mark.borrow().clone(),
+        ));
         self.send(Report::Proxy(self.proxy.borrow().clone()));
         let (mut work, mut duty) = (None, None);
         link::exchange(stream, outgoing, |order| {
@@ -302,10 +419,24 @@ impl Launcher {
         match order {
             Order::Work(new) => *work = Some(Rc::from(new)),
             Order::Duty(new) => *duty = Some(new),
-            Order::Table(table) => drop(self.tell_daemon(ToDaemon::Table(table))),
+            Order::Table(table) => {
+                self.routes.replace(table.routes.clone());
+                self.tell_daemon(ToDaemon::Table(table));
+            }
+            Order::Mark(mark) => *self.mark.borrow_mut() = mark,
+            Order::Describe(serial) => {
+                self.send(Report::Described(serial, self.describe(serial).map(Box::new)))
+            }
+            Order::Copy(serial, order) => {
+                if let Some(copy) =
+                    self.runs.borrow().get(&serial).and_then(|slot| slot.copy.as_ref()?.1.upgrade())
+                {
+                    copy.obey(order);
+                }
+            }
             Order::Start(part) => work.iter().for_each(|work| match duty.take() {
                 Some(duty) => {
-                    let (inbox, copy) = (self.add_slot(&part, false), Copy::new(self, &part, *duty));
+                    let (inbox, copy) = (self.add_slot(&part, work, false), Copy::new(self, &part, *duty));
                     let run = Rc::clone(&copy).start((*part).clone(), Rc::clone(work), inbox);
                     self.await_end(part.serial, copy.attend(run));
                 }
@@ -313,7 +444,7 @@ impl Launcher {
             }),
             Order::Expect(part) => work.iter().for_each(|work| {
                 let (inbox, copy) =
-                    (self.add_slot(&part, true), duty.take().map(|duty| Copy::new(self, &part, *duty)));
+                    (self.add_slot(&part, work, true), duty.take().map(|duty| Copy::new(self, &part, *duty)));
                 let run = Rc::clone(self).expect((*part).clone(), Rc::clone(work), copy.clone(), inbox);
                 match copy {
                     Some(copy) => self.await_end(part.serial, copy.attend(run)),
@@ -338,28 +469,50 @@ impl Launcher {
         }
     }
 
+    fn describe(&self, serial: Serial) -> Option<Description> {
+        let runs = self.runs.borrow();
+        let slot = runs.get(&serial)?;
+        let with_routes = |(duty, _): &(Rc<Duty>, _)| {
+            let routes = self
+                .routes
+                .borrow()
+                .iter()
+                .filter(|route| route.service == duty.service.name)
+                .cloned()
+                .collect();
+            (Duty::clone(duty), routes)
+        };
+        Some(Description {
+            work: Work::clone(slot.work.as_ref()?),
+            duty: slot.copy.as_ref().map(with_routes),
+        })
+    }
+
     /// Adds a run to the list. Returns what it is told.
-    fn add_slot(&self, part: &Part, is_moving: bool) -> mpsc::UnboundedReceiver<Message> {
-        let (messages, inbox) = mpsc::unbounded_channel();
+    fn add_slot(&self, part: &Part, work: &Rc<Work>, is_moving: bool) -> mpsc::UnboundedReceiver<Message> {
         let held = Held { part: part.clone(), ran_ms: 0, is_moving, end: None };
-        self.runs.borrow_mut().insert(
-            part.serial,
-            Slot { held, begun: Instant::now(), used_bytes: 0, place: Default::default(), messages },
-        );
+        let (slot, inbox) = Slot::new(held, Some(Rc::clone(work)));
+        self.runs.borrow_mut().insert(part.serial, slot);
         self.started.notify_waiters();
         inbox
     }
 
     fn start(self: &Rc<Self>, part: Part, work: Rc<Work>) {
-        let (inbox, serial, resumes) = (self.add_slot(&part, false), part.serial, part.resumes);
-        let (run, launcher) = (Run::start(Rc::clone(self), part, work), Rc::clone(self));
-        self.await_end(serial, async move {
-            match run {
-                Ok(run) => run.follow(inbox).await,
-                Err(error) => {
-                    let note = Some(format!("{} could not start it: {error}", launcher.node));
-                    End { cause: if resumes { Cause::Exited } else { Cause::Unfit }, note, ..End::default() }
+        let (mut inbox, launcher) = (self.add_slot(&part, &work, false), Rc::clone(self));
+        self.await_end(part.serial, async move {
+            let (mut early, resumes) = (Default::default(), part.resumes);
+            let appends = tokio::select! {
+                biased;
+                appends = program::keep_outputs(&work, &part) => appends,
+                () = run::await_stop(&mut inbox, &mut early) => return End { cause: Cause::Stopped, ..End::default() },
+            };
+            match Run::start(Rc::clone(&launcher), part, work, appends) {
+                Ok(run) => run.follow(inbox, early).await,
+                // Its image stays, so that its user can resume it when the node is well.
+                Err(refusal) if resumes => {
+                    End { cause: Cause::Exited, is_saved: matches!(refusal, Refusal::Node(_)), ..launcher.refuse(refusal).await }
                 }
+                Err(refusal) => launcher.refuse(refusal).await,
             }
         });
     }
@@ -369,7 +522,10 @@ impl Launcher {
         let launcher = Rc::clone(self);
         spawn_local(async move {
             let end = run.await;
-            launcher.runs.borrow_mut().entry(serial).and_modify(|slot| slot.held.end = Some(end.clone()));
+            launcher.runs.borrow_mut().entry(serial).and_modify(|slot| {
+                slot.held.end = Some(end.clone());
+                slot.ended = Some(Instant::now());
+            });
             launcher.report(serial, RunReport::Ended(end));
         });
     }
@@ -414,7 +570,9 @@ impl Launcher {
 
     /// A report that is lost is made up for by the next hello.
     fn send(&self, report: Report) {
-        self.server.borrow().1.iter().zip([report]).for_each(|(server, report)| drop(server.send(report)));
+        if let Some(server) = &self.server.borrow().1 {
+            let _ = server.send(report);
+        }
     }
 
     fn report(&self, serial: Serial, report: RunReport) {
@@ -429,8 +587,8 @@ impl Launcher {
             .and_modify(|slot| (slot.held.part, slot.held.is_moving) = (part.clone(), is_moving));
     }
 
-    fn note_use(&self, serial: Serial, bytes: u64) {
-        self.runs.borrow_mut().entry(serial).and_modify(|slot| slot.used_bytes = bytes);
+    fn note_use(&self, serial: Serial, memory: memory::Use) {
+        self.runs.borrow_mut().entry(serial).and_modify(|slot| slot.memory = memory);
     }
 
     /// The processes of all runs.

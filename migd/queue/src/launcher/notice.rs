@@ -3,19 +3,13 @@
 use crate::link::{Cause, End};
 use queue_api::{Dialect, Placement};
 
-/// The lines for a run that has ended. `is_asked`: a user has ended it. `has_failed`: it has not got to its program.
-pub fn of(
-    end: &End,
-    placement: &Placement,
-    dialect: Dialect,
-    is_asked: bool,
-    has_failed: bool,
-) -> Vec<String> {
+/// The lines for a run that has ended. `is_asked`: a user has ended it.
+pub fn of(end: &End, placement: &Placement, dialect: Dialect, is_asked: bool) -> Vec<String> {
     let (what, due_to) = match end.cause {
         Cause::Stopped if is_asked => (None, Some("")),
         Cause::TimeLimit if !end.is_saved => (Some("has reached its time limit"), Some(" DUE TO TIME LIMIT")),
         Cause::OutOfMemory => (Some("is out of memory"), None),
-        Cause::Exited if has_failed => (Some("was not started"), None),
+        Cause::NotStarted => (Some("was not started"), None),
         _ => (None, None),
     };
     // Tools look for this line to tell why an output ends.

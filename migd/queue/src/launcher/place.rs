@@ -1,10 +1,12 @@
 //! What a run shares with its steps: the control group, the scratch folder, the ranks, and the variables that they all get.
 
 use super::Launcher;
+use super::escapees::Tag;
 use super::files::Scratch;
 use super::gpus::RunGpus;
 use super::group::Group;
 use crate::link::Work;
+use checkpoint::cli::handover::restorers;
 use queue_api::variables::Variables;
 use queue_api::{Exit, Share, StepEntry, Text, journal};
 use std::cell::{Cell, RefCell};
@@ -15,6 +17,9 @@ use std::rc::Rc;
 pub struct Place {
     pub work: Rc<Work>,
     pub group: Group,
+    pub tag: Tag,
+    /// The run's first process, as long as it has not been waited for.
+    pub first: Cell<Option<i32>>,
     pub gpus: RefCell<RunGpus>,
     pub scratch: Scratch,
     pub steps: Steps,
@@ -43,6 +48,32 @@ pub fn threads_variable(share: &Share) -> Text {
 }
 
 impl Place {
+    /// All processes of the run, also those that have left its group.
+    pub fn processes(&self) -> BTreeSet<i32> {
+        let mut all = self.tag.family(self.first.get().into_iter().chain(self.steps.leaders()));
+        all.retain(|pid| checkpoint::inspect::tree::lives(*pid));
+        all.extend(self.group.members());
+        all
+    }
+
+    /// Signals each process once. A restorer would pass the signal on to the job's first process, which has got it too.
+    pub fn signal_all(&self, signal: i32) {
+        let restorers = Vec::from_iter(self.first.get().into_iter().flat_map(restorers));
+        let all = self.processes().into_iter().filter(|pid| !restorers.contains(pid));
+        all.for_each(|pid| _ = linux::wait::kill(pid, signal));
+    }
+
+    /// The bytes of memory that the run's orphans and their descendants have outside of its group.
+    pub fn memory_outside(&self) -> u64 {
+        let family = self.tag.family([]);
+        let members = if family.is_empty() { Vec::new() } else { self.group.members() };
+        let outside = family
+            .into_iter()
+            .filter(|pid| !members.contains(pid))
+            .flat_map(linux::proc::status::Status::read);
+        outside.flat_map(|status| status.numbers("RssAnon")).map(|kib| u64::from(kib) << 10).sum()
+    }
+
     /// The variables that select GPUs for a process of a share: those at these places of the share, or else all.
     pub fn gpu_variables(&self, launcher: &Launcher, share: &Share, places: Option<&[u32]>) -> Vec<Text> {
         let mut all = Variables::default();

@@ -3,13 +3,12 @@
 use super::copy::Copy;
 use super::files::Scratch;
 use super::gpus::RunGpus;
-use super::group::Limits;
 use super::place::{Place, Steps};
 use super::spawn::{Child, ChildEnd};
-use super::{Launcher, Message, notice, program, steps, tree};
+use super::{Launcher, Message, memory, notice, program, steps, tree};
 use crate::link::{Arrival, Cause, CpuQuota, End, Part, RunOrder, RunReport, ToDaemon, Work};
 use api::quantity;
-use checkpoint::cli::handover::{restorers, runs_here};
+use checkpoint::cli::handover::runs_here;
 use queue_api::{Exit, Program, Share};
 use std::collections::VecDeque;
 use std::io;
@@ -23,6 +22,12 @@ const LOOK_EVERY: Duration = Duration::from_millis(100);
 const ASTRAY_FOR: Duration = Duration::from_secs(10);
 /// How long a run stays at least. It may not have got to its program before, and a short one ends meanwhile.
 const LEAVES_AFTER: Duration = Duration::from_millis(500);
+/// How long a run waits at its brake for the server to move or park it. Then it is saved and ended.
+const BRAKED_FOR: Duration = Duration::from_secs(10);
+/// By how many bytes the brake of a run that is being saved is eased at a time. A process that waits there cannot be stopped.
+const EASED_BY: u64 = 4 << 20;
+/// How often the processes outside of a run's group are measured.
+const OUTSIDE_EVERY: Duration = Duration::from_secs(1);
 /// How long the copy of a run's GPU memory may stay in its main memory after it has got its GPUs back.
 const GPU_COPY_STAYS: Duration = Duration::from_secs(10);
 
@@ -50,24 +55,47 @@ pub struct Run {
     abandoned: Option<(Duration, Instant)>,
     /// The bytes that it may use beyond its reservation for a copy of its GPU memory, and until when.
     gpu_copy: Option<(u64, Instant)>,
+    /// The bytes that it has had at its start, which no brake takes from it.
+    promised: u64,
+    memory: memory::Use,
+    /// The bytes outside of its group, and when they were measured.
+    outside: (u64, Instant),
+    braked_since: Option<Instant>,
+}
+
+/// Why a run was not started.
+#[derive(Debug, thiserror::Error)]
+pub enum Refusal {
+    /// The node is closed, or closes now.
+    #[error("{0}")]
+    Node(String),
+    /// It cannot run this job.
+    #[error(transparent)]
+    Job(#[from] io::Error),
 }
 
 impl Run {
-    /// Makes a run's group. An error is this node's, and not the job's.
+    /// Makes a run's group.
     pub fn new(
         launcher: Rc<Launcher>,
         part: Part,
         work: Rc<Work>,
         scratch: Scratch,
         copy: Option<Rc<Copy>>,
-    ) -> io::Result<Run> {
+    ) -> Result<Run, Refusal> {
+        launcher.fitness.obstacle().map_or(Ok(()), |why| Err(Refusal::Node(why)))?;
         launcher.check_account(&work.owner, &part.placement.submit_node)?;
-        let group = launcher.groups.take(limits(&part, &launcher.node))?;
+        let promised = part.placement.shares[part.share].memory;
+        let brake = memory::brake(promised, 0, launcher.spare_memory(), 0);
+        let group = launcher.groups.take(cpus_here(&part, &launcher.node).map(|cpus| (cpus, brake)));
+        let group = group.map_err(|error| launcher.fail("make a control group", &error))?;
         let here = part.placement.shares.iter().find(|share| share.node == launcher.node);
         let gpus = RunGpus::new(here.map_or(&[], |share| &share.gpus), &launcher.gpus(), &group);
         let place = Rc::new(Place {
             work,
             group,
+            tag: super::Tag::new(&launcher.socket, part.placement.number),
+            first: Default::default(),
             gpus: gpus.map_err(io::Error::other)?.into(),
             scratch,
             steps: Steps::default(),
@@ -91,11 +119,15 @@ impl Run {
             astray_since: None,
             abandoned: None,
             gpu_copy: None,
+            promised,
+            memory: memory::Use::default(),
+            outside: (0, Instant::now()),
+            braked_since: None,
         })
     }
 
-    /// Makes a run, and starts its program.
-    pub fn start(launcher: Rc<Launcher>, part: Part, work: Rc<Work>) -> io::Result<Run> {
+    /// Makes a run, and starts its program. `appends`: see [`program::start`].
+    pub fn start(launcher: Rc<Launcher>, part: Part, work: Rc<Work>, appends: bool) -> Result<Run, Refusal> {
         let number = part.placement.number;
         let scratch = if part.resumes { launcher.images.scratch(number) } else { Ok(Scratch::new(number)) };
         let scratch = scratch.map_err(|error| io::Error::other(format!("its image is gone: {error}")))?;
@@ -104,20 +136,27 @@ impl Run {
             run.allow_gpu_copy();
         }
         let Place { work, group, scratch, .. } = &*run.place;
-        run.child = match &work.launch.program {
-            _ if run.part.resumes => Some(run.launcher.images.restore(number, &work.owner, group)?),
+        let child = match &work.launch.program {
+            _ if run.part.resumes => run.launcher.images.restore(number, &work.owner, group),
             Program::Command(_) | Program::Script { .. } if run.part.share == 0 => {
-                Some(program::start(&run.launcher, &run.place, &run.part, None)?)
+                program::start(&run.launcher, &run.place, &run.part, None, appends)
             }
-            _ => scratch.make(&work.owner).map(|()| None)?,
+            _ => return Ok(scratch.make(&work.owner).map(|()| run)?),
         };
+        run.set_child(child.map_err(|error| run.launcher.fail("start a process", &error))?);
         Ok(run)
+    }
+
+    pub fn set_child(&mut self, child: Child) {
+        self.place.first.set(Some(child.pid));
+        self.child = Some(child);
     }
 
     /// Takes the process in which the run comes from another home.
     pub fn go_on_with(&mut self, child: Child, arrival: &Arrival) {
         self.begun = self.begun.checked_sub(Duration::from_millis(arrival.ran_ms)).unwrap_or(self.begun);
-        (self.child, self.is_warned) = (Some(child), arrival.is_warned);
+        self.is_warned = arrival.is_warned;
+        self.set_child(child);
     }
 
     pub fn share(&self) -> &Share {
@@ -125,9 +164,10 @@ impl Run {
     }
 
     fn limit_group(&self) {
-        let more = self.gpu_copy.map_or(0, |(bytes, _)| bytes);
-        let limits = limits(&self.part, &self.launcher.node);
-        self.place.group.limit(limits.map(|(cpus, memory)| (cpus, memory.saturating_add(more))));
+        let promised = self.promised.saturating_add(self.gpu_copy.map_or(0, |(bytes, _)| bytes));
+        let before = self.place.group.limits().map_or(u64::MAX, |(_, brake)| brake);
+        let brake = memory::brake(promised, self.memory.here, self.launcher.spare_memory(), before);
+        self.place.group.limit(cpus_here(&self.part, &self.launcher.node).map(|cpus| (cpus, brake)));
     }
 
     /// Lets the run's GPU memory pass through its main memory, for a save, a restore or a change of home that is about to begin.
@@ -167,18 +207,16 @@ impl Run {
         self.share().node != self.launcher.node
     }
 
-    /// Follows the run to its end.
-    pub async fn follow(mut self, mut messages: UnboundedReceiver<Message>) -> End {
+    /// Follows the run to its end. `early`: the messages that have come before its start.
+    pub async fn follow(
+        mut self,
+        mut messages: UnboundedReceiver<Message>,
+        mut early: VecDeque<Message>,
+    ) -> End {
         // A process may wait for ever before it can be moved, as for the reader of a FIFO.
-        let mut early = VecDeque::new();
-        let stop = async {
-            while let Some(message) = messages.recv().await
-                && !matches!(message, Message::Order(RunOrder::Stop { .. }))
-            {
-                early.push_back(message);
-            }
-        };
+        let stop = await_stop(&mut messages, &mut early);
         let mut outcome = tokio::select! { biased; outcome = self.send_away() => outcome, () = stop => Some(Cause::Stopped) };
+        self.copy.iter().for_each(|copy| copy.note_begun());
         let mut looks = tokio::time::interval_at((self.begun + LOOK_EVERY).into(), LOOK_EVERY);
         looks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         self.end.cause = loop {
@@ -197,15 +235,21 @@ impl Run {
                     }
                     Message::Leave(refusers, daemon) => {
                         tokio::time::sleep_until((self.begun + LEAVES_AFTER).into()).await;
-                        let home = match self.whole_tree() {
-                            Ok(_) => self.launcher.ask_for_home(self.part.serial, &refusers, &mut messages, &mut early).await,
-                            Err(why) => Err(why),
+                        let home = async {
+                            self.whole_tree()?;
+                            if let Some(copy) = &self.copy {
+                                copy.prepare_move().await?;
+                            }
+                            self.launcher.ask_for_home(self.part.serial, &refusers, &mut messages, &mut early).await
                         };
+                        let home = home.await;
                         self.leave(home, daemon).await;
                         None
                     }
                     Message::Replace(daemon) => {
-                        self.copy.iter().zip([daemon]).for_each(|(copy, daemon)| copy.ask_for_replacement(daemon));
+                        if let Some(copy) = &self.copy {
+                            copy.ask_for_replacement(daemon);
+                        }
                         None
                     }
                     Message::Arrive(..) => None,
@@ -226,6 +270,17 @@ impl Run {
     }
 
     async fn cause_of(&mut self, end: &ChildEnd) -> Cause {
+        self.place.first.set(None);
+        if let Some(why) = end.failure.as_ref().filter(|_| !self.part.resumes) {
+            // The server has to know whether the node is ill before it hears of this end.
+            self.launcher.examine().await;
+            if end.is_nodes_fault {
+                self.end.note = Some(format!("{} could not start it: {why}", self.launcher.node));
+                return Cause::Unfit;
+            }
+            self.end.note = Some(why.clone());
+            return Cause::NotStarted;
+        }
         let refusal =
             self.part.resumes.then(|| self.launcher.images.refusal(self.part.placement.number)).flatten();
         self.end.is_saved = refusal.is_some();
@@ -243,6 +298,8 @@ impl Run {
     async fn obey(&mut self, order: RunOrder) -> Option<Cause> {
         match order {
             RunOrder::Stop { at_once } => {
+                // A copy without its lease must not run for its grace either.
+                let at_once = at_once || self.copy.as_ref().is_some_and(|copy| copy.is_frozen());
                 self.is_cancelled = !at_once;
                 if let Some(copy) = self.copy.as_ref().filter(|_| !at_once) {
                     copy.prepare_end().await;
@@ -257,6 +314,8 @@ impl Run {
                 let failure = self.move_to(node).await.err();
                 self.report(RunReport::Moved(self.share().node.clone(), failure));
             }
+            RunOrder::Signal { signal: libc::SIGCONT, .. }
+                if self.copy.as_ref().is_some_and(|copy| copy.is_frozen()) => {}
             RunOrder::Signal { signal, to_script, to_ranks } => self.signal(signal, to_script, to_ranks),
             RunOrder::Abandon(grace_ms) if self.part.share == 0 => {
                 self.abandoned = Some((Duration::from_millis(grace_ms), Instant::now()))
@@ -272,8 +331,8 @@ impl Run {
                 self.part.limit_ms = limit_ms;
             }
             RunOrder::Memory(Some(bytes)) => {
-                (self.part.placement.shares[self.part.share].memory, self.asked) = (bytes, None);
-                self.limit_group();
+                self.part.placement.shares[self.part.share].memory = bytes;
+                self.asked = None;
                 self.launcher.note(&self.part, false);
             }
             RunOrder::Memory(None) => {
@@ -294,7 +353,7 @@ impl Run {
 
     fn signal(&self, signal: i32, to_script: bool, to_ranks: bool) {
         match (to_script, to_ranks) {
-            (true, true) => self.signal_all(signal),
+            (true, true) => self.place.signal_all(signal),
             (true, false) => self.child.iter().for_each(|child| child.signal(signal)),
             (false, _) => {
                 let ranks = tree::ranks(&self.place.group.members(), &self.place.steps.leaders());
@@ -303,19 +362,14 @@ impl Run {
         }
     }
 
-    /// Signals each process once. A restorer would pass the signal on to the job's first process, which has got it too.
-    fn signal_all(&self, signal: i32) {
-        let restorers = Vec::from_iter(self.child.iter().flat_map(|child| restorers(child.pid)));
-        let members = self.place.group.members().into_iter().filter(|pid| !restorers.contains(pid));
-        members.for_each(|pid| _ = linux::wait::kill(pid, signal));
-    }
-
     /// Gives the processes their grace, unless they are to end at once.
     async fn stop(&mut self, cause: Cause, at_once: bool) -> Cause {
-        let (group, deadline) = (&self.place.group, Instant::now() + self.launcher.kill_wait);
+        let deadline = Instant::now() + self.launcher.kill_wait;
         if !at_once {
-            [libc::SIGTERM, libc::SIGCONT].into_iter().for_each(|signal| self.signal_all(signal));
-            while Instant::now() < deadline && !group.members().is_empty() {
+            [libc::SIGTERM, libc::SIGCONT].into_iter().for_each(|signal| self.place.signal_all(signal));
+            while Instant::now() < deadline
+                && !(self.place.group.members().is_empty() && self.place.processes().is_empty())
+            {
                 tokio::time::sleep(LOOK_EVERY / 10).await;
             }
         }
@@ -327,7 +381,9 @@ impl Run {
         let pid =
             self.child.as_ref().filter(|_| self.part.placement.shares.len() == 1).map(|child| child.pid);
         let pid = pid.ok_or("it runs in the foreground, or on several nodes")?;
-        match tree::stray(&self.place.group.members(), pid) {
+        let processes =
+            Vec::from_iter(self.place.group.members().into_iter().chain(self.place.tag.orphans()));
+        match tree::stray(&processes, pid) {
             Some(stray) => Err(format!("its process {stray} has lost its parent")),
             None => Ok(pid),
         }
@@ -357,7 +413,16 @@ impl Run {
             self.move_to(self.launcher.node.clone()).await?;
         }
         let (number, Place { work, scratch, .. }) = (self.part.placement.number, &*self.place);
-        let saved = self.launcher.images.save(number, &work.owner, scratch, pid).await;
+        let ease = async {
+            loop {
+                let group = &self.place.group;
+                if group.is_braked() {
+                    group.limit(group.limits().map(|(cpus, brake)| (cpus, brake + EASED_BY)));
+                }
+                tokio::time::sleep(LOOK_EVERY / 4).await;
+            }
+        };
+        let saved = tokio::select! { saved = self.launcher.images.save(number, &work.owner, scratch, pid) => saved, never = ease => never };
         (self.end.is_saved, self.has_image_folder) = (saved.is_ok(), true);
         if let (Err(_), Some(node)) = (&saved, was_on) {
             let failure = self.move_to(node).await.err();
@@ -368,23 +433,29 @@ impl Run {
 
     async fn look(&mut self) -> Option<Cause> {
         if let Some(copy) = self.copy.clone() {
+            if copy.is_frozen() {
+                return None;
+            }
             if let Some(why) = copy.verdict() {
                 self.end.note = Some(why);
                 return Some(self.stop(Cause::Stopped, false).await);
             }
             copy.save_if_due(self).await;
         // A copy serves its side of a cut, unless its lease forbids that.
-        } else if self.launcher.must_pause() {
+        } else if self.launcher.must_pause() && self.may_start_elsewhere() {
             self.paused_since.get_or_insert_with(Instant::now);
-            self.signal_all(libc::SIGSTOP);
+            self.place.signal_all(libc::SIGSTOP);
             return None;
         }
         if let Some(since) = self.paused_since.take() {
             self.begun += since.elapsed();
-            self.signal_all(libc::SIGCONT);
+            self.place.signal_all(libc::SIGCONT);
         }
         self.look_at_gpu_copy();
         self.look_at_memory();
+        if self.braked_since.is_some_and(|since| since.elapsed() > BRAKED_FOR) {
+            return Some(self.end_for_memory().await);
+        }
         self.place.new_steps().into_iter().for_each(|news| self.report(RunReport::Steps(news)));
         if let Some((grace, idle_since)) = &mut self.abandoned {
             *idle_since = if self.place.steps.leaders().is_empty() { *idle_since } else { Instant::now() };
@@ -414,8 +485,35 @@ impl Run {
         Some(self.stop(Cause::TimeLimit, false).await)
     }
 
+    /// Whether a server that has given this node up could start the task on another one.
+    fn may_start_elsewhere(&self) -> bool {
+        let Work { spec, launch, .. } = &*self.place.work;
+        self.part.placement.is_shared
+            && !spec.no_requeue
+            && spec.resources.on.len() != 1
+            && launch.program != Program::Allocation
+    }
+
+    /// Ends a run that has waited for memory in vain. It is saved if it can be, so that its user can resume it.
+    async fn end_for_memory(&mut self) -> Cause {
+        let why = format!(
+            "it has needed more than {}, and {} had no more to spare",
+            quantity::bytes(self.memory.here),
+            self.launcher.node
+        );
+        self.end.note = Some(match self.copy.is_none() && self.save().await.is_ok() {
+            true => format!("{why}; it was saved, and `mosq resume` goes on"),
+            false => why,
+        });
+        Cause::OutOfMemory
+    }
+
     fn look_at_memory(&mut self) {
-        let mut used = self.place.group.memory().saturating_sub(self.gpu_copy.map_or(0, |(bytes, _)| bytes));
+        if self.outside.1.elapsed() > OUTSIDE_EVERY {
+            self.outside = (self.place.memory_outside(), Instant::now());
+        }
+        let here = self.place.group.memory();
+        let mut used = (here + self.outside.0).saturating_sub(self.gpu_copy.map_or(0, |(bytes, _)| bytes));
         if self.has_moved {
             let followed = self.launcher.followed(&self.place.group.members());
             let away = followed.iter().filter(|process| process.node != self.launcher.node);
@@ -428,7 +526,13 @@ impl Run {
             self.look_at_node(first.map(|process| &process.node));
         }
         self.end.peak_bytes = self.end.peak_bytes.max(used);
-        self.launcher.note_use(self.part.serial, used);
+        let is_beyond = here > self.promised;
+        self.memory =
+            memory::Use { all: used, here, is_growing: is_beyond && here > self.memory.here + EASED_BY };
+        self.launcher.note_use(self.part.serial, self.memory);
+        let is_braked = is_beyond && self.place.group.is_braked();
+        self.braked_since = is_braked.then(|| self.braked_since.unwrap_or_else(Instant::now));
+        self.limit_group();
         let is_alone = self.part.placement.is_shared || self.part.placement.shares.len() == 1;
         if is_alone
             && used > self.share().memory
@@ -454,21 +558,21 @@ impl Run {
 
     /// Ends all processes, and removes what the run has had.
     pub async fn finish(mut self) -> End {
-        let (ran, mut has_failed) = (self.begun.elapsed(), false);
+        let ran = self.begun.elapsed();
         if let Some(child) = &mut self.child {
             // It may not have entered the group yet.
             child.signal(libc::SIGKILL);
             let end = child.wait().await;
             self.end.exit = (!self.end.is_saved || self.end.cause == Cause::Exited).then_some(end.exit);
-            has_failed = end.failure.is_some();
         }
+        self.place.first.set(None);
         self.place.steps.kill();
         self.place.group.empty().await;
+        self.place.tag.end_orphans().await;
         self.end.steps = self.place.all_steps();
         self.end.gpu_use = self.place.gpus.borrow().used();
         let dialect = self.place.work.launch.dialect;
-        let notice =
-            notice::of(&self.end, &self.part.placement, dialect, self.is_cancelled, has_failed).join("\n");
+        let notice = notice::of(&self.end, &self.part.placement, dialect, self.is_cancelled).join("\n");
         if self.child.is_some() && !notice.is_empty() {
             program::tell_user(&self.place, &self.part, &notice).await;
         }
@@ -486,13 +590,22 @@ impl Run {
     }
 }
 
+/// Returns at an order to stop. The other messages are kept in `early`.
+pub async fn await_stop(messages: &mut UnboundedReceiver<Message>, early: &mut VecDeque<Message>) {
+    while let Some(message) = messages.recv().await
+        && !matches!(message, Message::Order(RunOrder::Stop { .. }))
+    {
+        early.push_back(message);
+    }
+}
+
 async fn next(early: &mut VecDeque<Message>, messages: &mut UnboundedReceiver<Message>) -> Option<Message> {
     if early.is_empty() { messages.recv().await } else { early.pop_front() }
 }
 
-/// The limits of a part's group on the launcher's node. With any, its processes could not leave.
-fn limits(part: &Part, here: &str) -> Limits {
+/// The CPUs of a part's group on the launcher's node, if that has limits. With any, its processes could not leave.
+fn cpus_here(part: &Part, here: &str) -> Option<u32> {
     let share = &part.placement.shares[part.share];
     let is_plain = share.node == here && (part.placement.is_shared || part.placement.shares.len() == 1);
-    is_plain.then_some((share.cpus, share.memory))
+    is_plain.then_some(share.cpus)
 }

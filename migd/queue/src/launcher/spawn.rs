@@ -1,6 +1,7 @@
 //! Starts a process of a user. All that it does with the user's paths, it does itself and with the user's rights, so a file server
 //! that hangs holds up no other job.
 
+use super::escapees::{self, Tag};
 use super::group::Group;
 use crate::link::Owner;
 use linux::spawn::{Spawn, Spawned};
@@ -36,6 +37,8 @@ pub enum Stream {
 pub struct Plan<'a> {
     pub owner: &'a Owner,
     pub group: Option<&'a Group>,
+    /// A restored process has the one that it had.
+    pub tag: Option<Tag>,
     pub words: Vec<&'a OsStr>,
     /// Of several with one name, the last counts.
     pub variables: Vec<&'a Text>,
@@ -74,6 +77,7 @@ impl<'a> Plan<'a> {
         Plan {
             owner,
             group: None,
+            tag: None,
             words: words.into_iter().collect(),
             variables: Vec::new(),
             waits_for_move: false,
@@ -103,7 +107,9 @@ impl<'a> Plan<'a> {
         if self.has_terminal {
             calls.take_terminal();
         }
-        for &(resource, soft) in &self.owner.limits {
+        for (resource, soft) in
+            self.owner.limits.iter().copied().chain(self.tag.map(|tag| (libc::RLIMIT_LOCKS, tag.0)))
+        {
             let (_, hard) = linux::rlimit::get(0, resource)?;
             calls.limit(resource, soft.min(hard), hard);
         }
@@ -144,7 +150,10 @@ impl<'a> Plan<'a> {
         let (spawned, pidfd) =
             calls.start(&Vec::from_iter(gate.chain(self.words.iter().copied())), &variables)?;
         match Receiver::from_owned_fd_unchecked(pidfd) {
-            Ok(ended) => Ok(Child { pid: spawned.pid, ended, spawned: Some(spawned), end: ChildEnd::KILLED }),
+            Ok(ended) => {
+                escapees::note_start(spawned.pid);
+                Ok(Child { pid: spawned.pid, ended, spawned: Some(spawned), end: ChildEnd::KILLED })
+            }
             Err(error) => {
                 let _ = linux::wait::kill(spawned.pid, libc::SIGKILL).and_then(|()| spawned.wait());
                 Err(error)
@@ -169,10 +178,22 @@ pub struct ChildEnd {
     pub exit: Exit,
     /// Why it has not got to its program.
     pub failure: Option<String>,
+    /// That failure is the node's, and not of a path that the user has named.
+    pub is_nodes_fault: bool,
 }
 
 impl ChildEnd {
-    const KILLED: ChildEnd = ChildEnd { exit: Exit::Signal(libc::SIGKILL as u8), failure: None };
+    const KILLED: ChildEnd =
+        ChildEnd { exit: Exit::Signal(libc::SIGKILL as u8), failure: None, is_nodes_fault: false };
+}
+
+impl Drop for Child {
+    /// One that nobody waits for any more is collected as an orphan.
+    fn drop(&mut self) {
+        if self.spawned.is_some() {
+            escapees::note_end(self.pid);
+        }
+    }
 }
 
 impl Child {
@@ -180,6 +201,7 @@ impl Child {
     pub async fn wait(&mut self) -> ChildEnd {
         if self.spawned.is_some() {
             let _ = self.ended.readable().await;
+            escapees::note_end(self.pid);
         }
         if let Some(Ok((status, failure))) = self.spawned.take().map(Spawned::wait) {
             let status = ExitStatus::from_raw(status);
@@ -189,6 +211,7 @@ impl Child {
             );
             self.end = ChildEnd {
                 exit,
+                is_nodes_fault: failure.as_ref().is_some_and(|failure| !failure.is_of_users_path),
                 failure: failure.map(|failure| format!("{}: {}", failure.what, failure.errno.desc())),
             };
         }

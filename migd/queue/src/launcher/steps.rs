@@ -91,6 +91,7 @@ impl Rank {
         };
         let plan = Plan {
             group: Some(&place.group),
+            tag: Some(place.tag),
             variables: variables.iter().copied().flatten().collect(),
             waits_for_move,
             umask: step.umask,

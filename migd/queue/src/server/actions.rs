@@ -37,7 +37,8 @@ impl Server {
         if !client.owner.may_act_for(job.record.owner.uid, &job.record.owner.name) {
             return Outcome::Forbidden(format!("it is a job of {}", job.record.owner.name));
         }
-        if let Some(copy) = job.record.copy.as_ref().filter(|_| !matches!(action, Action::Signal { .. })) {
+        let copy = job.record.copy.as_ref().filter(|copy| self.services.all.contains_key(&copy.service));
+        if let Some(copy) = copy.filter(|_| !matches!(action, Action::Signal { .. })) {
             return Outcome::Forbidden(format!(
                 "it is a copy of the service {}: see `mosctl service --help`",
                 copy.service
@@ -51,6 +52,15 @@ impl Server {
                 "nothing was changed",
                 "that holds for all tasks of an array",
                 &next,
+            ));
+        }
+        if job.record.is_damaged && matches!(action, Action::Rerun { .. } | Action::Resume(_)) {
+            let why = "its variables have expired, or its record in the database is damaged";
+            return Outcome::Refused(error(
+                ErrorKind::Refused,
+                "the job cannot run again",
+                why,
+                "submit it again",
             ));
         }
         let state = state_of(job, wanted);
@@ -161,6 +171,14 @@ impl Server {
         if count > 0 {
             (job.record.spec.hold, job.record.is_held_by_root) =
                 (is_held, is_held && client.owner.uid != job.record.owner.uid);
+            if !is_held {
+                job.record.may_have_run = false;
+                for (index, task) in job.live.iter_mut().filter(|(_, task)| task.is_in_error) {
+                    task.is_in_error = false;
+                    task.exit = None;
+                    self.disk.batch.tasks.insert((id, *index), Some(task.clone()));
+                }
+            }
             self.changed(id, true);
         }
         Ok(count)
@@ -187,6 +205,7 @@ impl Server {
                 "only root may give a running job more time; at its limit, `mosq resume` goes on".into(),
             ));
         }
+        let is_renamed = change.name.is_some();
         spec.name = change.name.unwrap_or_else(|| before.name.clone());
         spec.queue = change.queue.or(spec.queue.take());
         spec.account = change.account.or(spec.account.take());
@@ -209,6 +228,9 @@ impl Server {
         (job.record, job.allowed.0) = (record, 0);
         self.jobs.release_targets(id, &unneeded);
         self.jobs.connect(id, self.now_ms);
+        if is_renamed {
+            self.jobs.refresh_singletons(self.now_ms);
+        }
         self.nodes.iter_mut().for_each(|node| node.work = None);
         if change.time_secs.is_some() {
             self.renew_limits(id);
@@ -269,6 +291,7 @@ impl Server {
             self.disk.batch.tasks.insert((id, index), None);
         }
         job.record.cancelled.retain(|cancelled| !cancelled.indices.is_empty());
+        job.record.may_have_run &= job.record.ended_ms.is_none();
         job.record.reruns += 1;
         job.record.rerun_after = self.next_serial;
         job.unfit.clear();
@@ -278,7 +301,7 @@ impl Server {
     }
 
     /// Lets a job start again whose tasks had ended. Its dependencies count only as far as their jobs are still there.
-    fn revive(&mut self, id: u64) {
+    pub(super) fn revive(&mut self, id: u64) {
         let Some(mut after) = self.jobs.get(id).map(|job| job.record.spec.after.clone()) else { return };
         after.retain(|one| {
             one.condition == queue_api::Condition::Singleton || self.jobs.get(one.on.job).is_some()
@@ -299,20 +322,20 @@ impl Server {
         secs: Option<u64>,
     ) -> Result<u64, Outcome> {
         let Some(job) = self.jobs.get_mut(id) else { return Ok(0) };
-        let secs = secs.or(job.record.spec.resources.time_secs);
+        let secs = secs.or(job.record.spec.resources.time_secs).filter(|secs| *secs > 0);
         let most = self
             .rules
             .queue(job.record.queue())
             .max_time
             .filter(|_| !client.is_root())
             .map_or(MAX_SECS, |most| most.as_secs());
-        if secs > Some(most) {
+        if secs.unwrap_or(MAX_SECS) > most {
             return Err(Outcome::Forbidden(format!("jobs of its queue run for {most} s at a time at most")));
         }
         let saved = job.take_saved(wanted);
         let count = saved.len() as u64;
         for (index, task) in saved {
-            let time_secs = secs.map(|secs| secs + task.elapsed_ms.div_ceil(1000));
+            let time_secs = Some(secs.map_or(MAX_SECS, |secs| secs + task.elapsed_ms.div_ceil(1000)));
             let task = TaskRecord {
                 state: State::Pending,
                 time_secs,

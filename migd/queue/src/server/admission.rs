@@ -10,7 +10,6 @@ use api::{ApiError, ErrorKind, quantity};
 use queue_api::{Dialect, Launch, MAX_SCRIPT, Memory, Response, Spec, Text};
 use setup::config::NamedQueue;
 use std::collections::BTreeSet;
-use std::path::Component;
 use std::sync::{Arc, Weak};
 
 /// The most bytes of a name, an account and a comment.
@@ -19,6 +18,8 @@ const MAX_TEXT: usize = 256;
 const MAX_WORDS: usize = 2 << 20;
 /// The most dependencies, nodes and classes that a job names.
 const MAX_NAMED: usize = 100_000;
+/// The most symbolic links in its paths.
+const MAX_LINKS: usize = 400;
 /// The most [weight](Job::weight) of one user's jobs.
 const MAX_WEIGHT: u64 = 1 << 30;
 /// The memory for each CPU with which a job begins, unless it or its queue say otherwise.
@@ -108,6 +109,12 @@ fn check_launch(spec: &Spec, launch: &Launch) -> Result<(), ApiError> {
         return Err(refused(
             format!("a script has {script} at most, and variables and arguments {words}"),
             "keep data in files",
+        ));
+    }
+    if launch.links.len() > MAX_LINKS {
+        return Err(refused(
+            format!("its paths have more than {MAX_LINKS} symbolic links"),
+            "use shorter paths",
         ));
     }
     if all.iter().any(|word| word.0.contains(&0)) || !launch.folder.path().is_absolute() {
@@ -248,22 +255,6 @@ impl Server {
         })
     }
 
-    /// Whether a job finds its folder and its files on every node.
-    pub(super) fn is_shared(&self, launch: &Launch) -> bool {
-        let files = [&launch.stdin, &launch.stderr].into_iter().flatten().chain([&launch.stdout]);
-        let mut paths = files
-            .filter(|file| file.0 != b"/dev/null")
-            .map(|file| launch.folder.path().join(file.path()))
-            .chain([launch.folder.path().into()]);
-        paths.all(|path| {
-            let mut plain = std::path::PathBuf::new();
-            path.components().for_each(|part| {
-                if part == Component::ParentDir { _ = plain.pop() } else { plain.push(part) }
-            });
-            self.rules.shared.iter().any(|folder| plain.starts_with(folder))
-        })
-    }
-
     /// The record of a job that can be taken, without its number.
     pub(super) fn examine(
         &self,
@@ -281,7 +272,7 @@ impl Server {
             spec,
             submit_node: client.node.to_string(),
             submitted_ms: self.now_ms,
-            is_shared: self.is_shared(launch),
+            is_shared: launch.is_within(&self.rules.shared),
             is_allocation: launch.program == queue_api::Program::Allocation,
             ..JobRecord::default()
         };
@@ -291,6 +282,7 @@ impl Server {
     /// Has a job written. [`Server::accept`] follows.
     pub(super) fn submit(&mut self, client: &Client, spec: Spec, mut launch: Launch) -> Result<(), ApiError> {
         let record = self.examine(client, spec, &launch)?;
+        launch.links = Vec::new();
         let program =
             Program { environment: self.environment(std::mem::take(&mut launch.environment)), launch };
         if self.jobs.weight_of(client.owner.uid) + job::weight(&record, &program) > MAX_WEIGHT {
@@ -309,16 +301,14 @@ impl Server {
 
     /// The one copy of these variables.
     pub(super) fn environment(&mut self, variables: Vec<Text>) -> Arc<Environment> {
-        let mut hasher = blake3::Hasher::new();
-        variables.iter().for_each(|variable| _ = hasher.update(&variable.0).update(&[0]));
-        let hash = hasher.finalize().to_hex().to_string();
-        self.environments.get(&hash).and_then(Weak::upgrade).unwrap_or_else(|| {
+        let new = Environment::new(variables);
+        self.environments.get(&new.hash).and_then(Weak::upgrade).unwrap_or_else(|| {
             if self.environments.len() == self.environments.capacity() {
                 self.environments.retain(|_, known| known.strong_count() > 0);
                 self.environments.reserve(self.environments.len());
             }
-            let new = Arc::new(Environment { hash: hash.clone(), variables });
-            self.environments.insert(hash, Arc::downgrade(&new));
+            let new = Arc::new(new);
+            self.environments.insert(new.hash.clone(), Arc::downgrade(&new));
             new
         })
     }
@@ -328,7 +318,7 @@ impl Server {
         let id = stored.record.id;
         if let Some(why) = failure {
             self.jobs.release_targets(id, &stored.record.spec.after);
-            let next = format!("see that the disk of {} has room, and submit it again", self.rules.node);
+            let next = format!("submit it again when {} can write the queue's database", self.rules.node);
             return client.say(Response::Error(error(
                 ErrorKind::Failed,
                 WHAT,

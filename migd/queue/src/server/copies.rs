@@ -4,18 +4,18 @@ use super::disk::Then;
 use super::job::Job;
 use super::runs::Run;
 use super::services::{Copy, Service, lease_name};
+use super::silence::SILENT_MS;
 use super::{Client, Server};
-use crate::link::{Claim, Duty, Order, Pool, RunOrder, Serial, Table};
+use crate::link::{Claim, CopyOrder, CopyState, Duty, Order, Pool, RunOrder, Serial, Table};
 use crate::store::records::{CopyOf, JobRecord, Program, TaskRecord};
 use loadsched::queue::{Amount, Share};
 use loadsched::services::{self as policy, Site};
 use queue_api::services::Health;
 use queue_api::{Launch, Memory, State, Text};
+use std::collections::{BTreeSet, HashMap};
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-/// A node gets no copy when its launcher has been silent for so long, ms. If it is down too, it loses those that it has.
-const SILENT_MS: u64 = 4000;
 /// How long another node has to be better before a copy moves, and the pause after a move that has failed, which doubles, ms.
 const MISPLACED_MS: u64 = 3000;
 const MOVE_PAUSE_MS: u64 = 30_000;
@@ -26,6 +26,24 @@ struct Holdings {
     room: Vec<Option<Amount>>,
     /// The number of copies on each.
     copies: Vec<u32>,
+    /// Each node with each port that a copy has at the node's own address.
+    ports: BTreeSet<(usize, u16)>,
+    /// The memory of each user's copies, and that of all nodes, bytes.
+    memory_of_users: HashMap<u32, u64>,
+    memory: u64,
+}
+
+impl Holdings {
+    fn add(&mut self, service: &Service, port: u16, share: &Share) {
+        self.copies[share.node] += 1;
+        self.ports.extend(service.record.spec.address.is_none().then_some((share.node, port)));
+        *self.memory_of_users.entry(service.record.job.owner.uid).or_default() += share.amount.memory;
+    }
+
+    /// Whether a user may have a further copy. Copies never end, so no fair share would give their memory to others.
+    fn leaves_half(&self, uid: u32, amount: Amount) -> bool {
+        uid == 0 || self.memory_of_users.get(&uid).is_none_or(|held| held + amount.memory <= self.memory / 2)
+    }
 }
 
 /// What each copy of a service reserves at its start.
@@ -44,7 +62,7 @@ impl Server {
         self.jobs.get(copy.job)?.live.get(&0)
     }
 
-    fn run_of(&self, copy: &Copy) -> Option<&Run> {
+    pub(super) fn run_of(&self, copy: &Copy) -> Option<&Run> {
         self.runs.get(&self.task_of(copy).filter(|task| task.state == State::Running)?.serial)
     }
 
@@ -70,6 +88,14 @@ impl Server {
             self.restart_next(&name);
             self.balance(&name, holdings);
             let service = &self.services.all[&name];
+            for run in service
+                .copies
+                .values()
+                .filter(|_| service.record.is_stopping)
+                .filter_map(|copy| self.run_of(copy))
+            {
+                self.nodes[run.parts[0].0].send(Order::Copy(run.serial, CopyOrder::Hurry));
+            }
             if service.record.is_stopping && service.copies.is_empty() {
                 self.services.all.remove(&name);
                 self.disk.batch.services.insert(name, None);
@@ -98,7 +124,8 @@ impl Server {
         let (id, record) = (self.disk.job_number(), &self.services.all.get(name)?.record);
         let port = record.spec.port.or_else(|| self.services.free_port(id))?;
         let copy = Some(CopyOf { service: name.into(), number, port });
-        let job = JobRecord { id, submitted_ms: self.now_ms, copy, ..record.job.clone() };
+        let job =
+            JobRecord { id, submitted_ms: self.now_ms, copy, is_recovered: false, ..record.job.clone() };
         // The name of an output is a pattern.
         let stdout =
             Text(Vec::from_iter(record.spec.log(number).0.split(|byte| *byte == b'%')).join(&b"%%"[..]));
@@ -123,13 +150,20 @@ impl Server {
     fn holdings(&self) -> Holdings {
         let nodes = self.nodes.view().into_iter().zip(self.reserved()).zip(self.nodes.iter());
         let room = nodes.map(|((node, held), known)| {
-            (node.is_open && self.now_ms < known.heard_ms + SILENT_MS)
+            (node.is_open && self.clock_ms < known.heard_ms + SILENT_MS)
                 .then(|| node.total - node.outside - held)
         });
-        let mut holdings = Holdings { room: room.collect(), copies: vec![0; self.nodes.len()] };
+        let mut holdings = Holdings {
+            room: room.collect(),
+            copies: vec![0; self.nodes.len()],
+            ports: BTreeSet::new(),
+            memory_of_users: HashMap::new(),
+            memory: self.nodes.iter().filter_map(|node| node.offer.as_ref()).map(|offer| offer.memory).sum(),
+        };
         for (run, job) in self.runs.values().filter_map(|run| Some((run, &self.jobs.get(run.job)?.record))) {
+            let copy = job.copy.as_ref().and_then(|of| Some((self.services.all.get(&of.service)?, of.port)));
             for share in &run.shares {
-                holdings.copies[share.node] += u32::from(job.copy.is_some());
+                copy.into_iter().for_each(|(service, port)| holdings.add(service, port, share));
                 holdings.room[share.node].take_if(|_| job.spec.resources.exclusive);
             }
         }
@@ -146,7 +180,10 @@ impl Server {
             *runnable += copy.runnable;
         }
         let site = |(at, (copies, healthy, runnable)): (usize, (u32, u32, f64))| {
-            let has_its_port = service.record.spec.port.is_none() || copies == 0;
+            let has_its_port = service.record.spec.port.is_none_or(|port| {
+                copies == 0
+                    && (service.record.spec.address.is_some() || !holdings.ports.contains(&(at, port)))
+            });
             let (cpus, all_runnable) = self.nodes[at].load;
             Site {
                 has_room: has_its_port
@@ -163,15 +200,26 @@ impl Server {
 
     /// Starts a copy that waits, if its pause is over and a node has room.
     fn start_copy(&mut self, name: &str, id: u64, holdings: &mut Holdings) -> Option<()> {
-        let (job, now_ms) = (self.jobs.get(id)?, self.now_ms);
+        let (job, now_ms) = (self.jobs.get(id)?, self.clock_ms);
         let waits = !job.waiting.is_empty() || job.returning().next().is_some();
         self.copy_mut(id).filter(|copy| waits && copy.starts_at_ms <= now_ms)?;
         self.refresh_allowed(id);
         let (job, service) = (self.jobs.get(id)?, self.services.all.get(name)?);
         let amount = amount(service);
+        let has_own_limit = self.rules.queue(job.record.queue()).per_user.mem.is_some();
         let node = match self.is_within_limits(job, amount) {
-            true => policy::place(&self.sites(service, holdings, amount, &job.allowed.1))
-                .ok_or("no node has room for it"),
+            _ if job.record.is_damaged => {
+                Err("its record in the queue's database is damaged: scale the service down and up")
+            }
+            true if !has_own_limit && !holdings.leaves_half(job.record.owner.uid, amount) => {
+                Err("one user's services get half of the cluster's memory at most")
+            }
+            true => policy::place(&self.sites(service, holdings, amount, &job.allowed.1)).ok_or(
+                match service.record.spec.port {
+                    Some(_) => "no node has room for it, with its port free",
+                    None => "no node has room for it",
+                },
+            ),
             false => Err("its user or group has reached a limit of its queue"),
         };
         self.copy_mut(id)?.obstacle = node.err();
@@ -184,9 +232,10 @@ impl Server {
             copy.starts_at_ms = now_ms + policy::pause_ms(copy.failures);
             return None;
         };
-        self.start(id, Some(0), &[Share { node, ranks: 1, amount }])?;
+        let (share, port) = (Share { node, ranks: 1, amount }, self.copy_mut(id)?.port);
+        self.start(id, Some(0), &[share])?;
         holdings.room[node] = holdings.room[node].map(|room| room - amount);
-        holdings.copies[node] += 1;
+        holdings.add(self.services.all.get(name)?, port, &share);
         self.copy_mut(id)?.health = Health::Starting;
         Some(())
     }
@@ -195,14 +244,38 @@ impl Server {
     pub(super) fn send_duty(&self, node: usize, id: u64, goes_on: bool) -> Option<()> {
         let job = self.jobs.get(id)?;
         let CopyOf { service, number, port } = job.record.copy.clone()?;
-        let (name, start) = (lease_name(&service, number), job.live.get(&0)?.born);
-        let service = self.services.all.get(&service)?.record.spec.clone();
-        // A copy that is not shared has only one home, whose launcher ends it before it starts the next.
-        let needs_lease = job.record.is_shared && (service.copies <= 1 || service.checkpoints.is_some());
-        let claim =
-            needs_lease.then(|| Claim { ended: self.services.ended.get(&name).copied(), name, start });
+        let (service, claim) = (self.services.all.get(&service)?.record.spec.clone(), self.claim_of(id));
         self.nodes[node].send(Order::Duty(Box::new(Duty { service, number, port, goes_on, claim })));
         Some(())
+    }
+
+    /// The lease that the job of a copy needs, if any.
+    fn claim_of(&self, id: u64) -> Option<Claim> {
+        let job = self.jobs.get(id)?;
+        let of = job.record.copy.as_ref()?;
+        self.services.all.get(&of.service).filter(|service| service.needs_lease())?;
+        let name = lease_name(&of.service, of.number);
+        Some(Claim {
+            ended: self.services.ended.get(&name).copied(),
+            name,
+            start: job.live.get(&0)?.born,
+            has_run: false,
+        })
+    }
+
+    /// Tells the launchers of a service's copies whether these need leases, as its number of copies has changed.
+    pub(super) fn send_claims(&self, name: &str) {
+        for run in self
+            .services
+            .all
+            .get(name)
+            .into_iter()
+            .flat_map(|service| service.copies.values())
+            .filter_map(|copy| self.run_of(copy))
+        {
+            self.nodes[run.parts[0].0]
+                .send(Order::Copy(run.serial, CopyOrder::Lease(self.claim_of(run.job))));
+        }
     }
 
     /// Ends the next copy that is to start again, unless that would leave two of them without requests.
@@ -228,7 +301,7 @@ impl Server {
     fn balance(&mut self, name: &str, holdings: &Holdings) -> Option<()> {
         let first = self.services.all.get(name)?.copies.values().next()?.job;
         self.refresh_allowed(first);
-        let (service, now_ms) = (self.services.all.get(name)?, self.now_ms);
+        let (service, now_ms) = (self.services.all.get(name)?, self.clock_ms);
         let sites = self.sites(service, holdings, amount(service), &self.jobs.get(first)?.allowed.1);
         let runs = Vec::from_iter(service.copies.values().map(|copy| self.run_of(copy)));
         let is_still = runs.iter().all(|run| run.is_some_and(|run| !run.is_moving && !run.is_ending));
@@ -278,7 +351,8 @@ impl Server {
         }
     }
 
-    pub(super) fn note_health(&mut self, node: usize, serial: Serial, health: Health, runnable: f64) {
+    pub(super) fn note_health(&mut self, node: usize, serial: Serial, state: CopyState) {
+        let CopyState { health, runnable, has_claim } = state;
         let arriving =
             || self.runs.values().find(|run| run.next.as_ref().is_some_and(|next| next.serial == serial));
         let Some((job, has_moved)) =
@@ -287,24 +361,14 @@ impl Server {
             // It was given up in a cut that its link has outlasted.
             return self.nodes[node].send(Order::Run(serial, RunOrder::Stop { at_once: true }));
         };
+        let claim = self.claim_of(job);
         let Some(copy) = self.copy_mut(job) else { return };
         let before = std::mem::replace(&mut copy.health, health);
         copy.runnable = runnable;
         copy.told_to_move.0 = if has_moved { 0 } else { copy.told_to_move.0 };
         self.services.has_news |= before != health;
-    }
-
-    /// Gives up the copies on nodes that are down. A copy that must not run twice is kept from that by its lease.
-    pub(super) fn lose_copies(&mut self, members: &[String]) {
-        let is_gone = |node: usize| {
-            self.now_ms > self.nodes[node].heard_ms + SILENT_MS && !members.contains(&self.nodes[node].name)
-        };
-        let shared = self.services.all.values().filter(|service| service.record.job.is_shared);
-        let runs = shared.flat_map(|service| service.copies.values()).filter_map(|copy| self.run_of(copy));
-        for (serial, home) in
-            Vec::from_iter(runs.map(|run| (run.serial, run.parts[0].0)).filter(|(_, home)| is_gone(*home)))
-        {
-            self.lose(serial, home);
+        if claim.is_some() != has_claim {
+            self.nodes[node].send(Order::Copy(serial, CopyOrder::Lease(claim)));
         }
     }
 
@@ -314,11 +378,16 @@ impl Server {
             // A copy with an address takes its connections along.
             let stays =
                 |run: &Run| !run.is_ending && (run.next.is_none() || service.record.spec.address.is_some());
-            let serving = service
-                .copies
-                .values()
-                .filter(|copy| copy.health == Health::Healthy && self.run_of(copy).is_some_and(stays));
-            let weights = serving.filter_map(|copy| Some((self.endpoint(service, copy)?, copy.weight)));
+            let gets_requests = |copy: &Copy, health: Health| {
+                let is_free = |run: &Run| health == Health::Busy || stays(run);
+                copy.health == health && self.run_of(copy).is_some_and(is_free)
+            };
+            let has_healthy = service.copies.values().any(|copy| gets_requests(copy, Health::Healthy));
+            let best = if has_healthy { Health::Healthy } else { Health::Busy };
+            let serving = service.copies.values().filter(|copy| gets_requests(copy, best));
+            let weights = serving.filter_map(|copy| {
+                Some((self.endpoint(service, copy)?, copy.weight.max((!has_healthy).into())))
+            });
             Pool { max_requests: service.record.spec.max_requests, weights: weights.collect() }
         };
         let routed = self.services.all.iter().filter(|(_, service)| !service.record.routes.is_empty());

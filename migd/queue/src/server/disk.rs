@@ -4,12 +4,14 @@
 
 use super::{Answer, Client, Event};
 use crate::link::Serial;
-use crate::store::records::Meta;
+use crate::store::records::{Meta, TaskRecord};
 use crate::store::{Batch, Store, Stored};
-use queue_api::Request;
+use queue_api::{Request, Restored};
 use std::collections::HashMap;
 use std::sync::mpsc;
+use std::time::{Duration, Instant};
 use tokio::sync::mpsc::UnboundedSender;
+use tokio::sync::oneshot;
 
 /// How long changes wait for further ones, unless somebody waits for them, ms.
 pub const LINGER_MS: u64 = 50;
@@ -17,6 +19,30 @@ pub const LINGER_MS: u64 = 50;
 const RETRY_MS: u64 = 1000;
 /// So many numbers can be used before the disk has to hear of them. A restart skips them.
 const NUMBERS_AHEAD: u64 = 1000;
+
+/// How long the thread rests before it makes sure of its connection, and how often it deletes old variables.
+const REST: Duration = Duration::from_secs(2);
+const EXPIRE_EVERY: Duration = Duration::from_hours(1);
+
+/// Something that is to be read when a batch is written.
+#[derive(Clone, Copy)]
+pub enum Need {
+    /// The task that has this number, if it is one of an array.
+    Number(u64),
+    /// That, and its job without the tasks.
+    Head(u64),
+    /// That, and the whole job.
+    Job(u64),
+    /// The record of the task with this job and index.
+    Task(u64, u32),
+}
+
+/// The work of the thread.
+pub enum Chore {
+    Write(Box<Batch>, Vec<Need>),
+    /// Adds a backup to the database. The server ends if that has worked.
+    Restore(std::fs::File, oneshot::Sender<anyhow::Result<Restored>>),
+}
 
 /// What happens when a batch is on disk.
 pub enum Then {
@@ -31,8 +57,10 @@ pub enum Then {
     Expect(Serial, Serial),
     /// A node gets tasks.
     Open(usize),
-    /// A request is carried out that needs the jobs of these numbers.
-    Retry(Client, Request, Vec<u64>),
+    /// A request is carried out.
+    Retry(Client, Request, Vec<Need>),
+    /// A [stranger](super::nodes::Node::strangers) of this node is looked for in the database.
+    Identify(usize, Serial, Vec<Need>),
 }
 
 impl Then {
@@ -42,11 +70,13 @@ impl Then {
     }
 }
 
-/// Jobs that were read, and the tasks whose own numbers were asked for.
+/// What was read for each kind of [`Need`].
 #[derive(Default)]
 pub struct Loaded {
+    pub numbers: HashMap<u64, (u64, u32)>,
+    pub heads: HashMap<u64, Stored>,
     pub jobs: Vec<Stored>,
-    pub tasks: HashMap<u64, (u64, u32)>,
+    pub tasks: HashMap<(u64, u32), TaskRecord>,
 }
 
 /// A batch that the thread has dealt with.
@@ -64,63 +94,83 @@ pub struct Disk {
     /// When the batch is to be written, ms.
     due_ms: Option<u64>,
     not_before_ms: u64,
-    thread: mpsc::Sender<(Batch, Vec<u64>)>,
+    thread: mpsc::Sender<Chore>,
     /// As it is to be on disk.
     pub meta: Meta,
     next_number: u64,
-    /// The [`Meta::numbers_below`] that is on disk.
-    numbers_below: u64,
+    /// As it is on disk.
+    pub written: Meta,
 }
 
-fn load(store: &mut Store, numbers: Vec<u64>) -> anyhow::Result<Loaded> {
+fn load(store: &mut Store, needs: Vec<Need>) -> anyhow::Result<Loaded> {
     let mut loaded = Loaded::default();
-    for number in numbers {
+    for need in needs {
+        let number = match need {
+            Need::Number(number) | Need::Head(number) | Need::Job(number) => number,
+            Need::Task(job, index) => {
+                loaded.tasks.extend(store.task(job, index)?.map(|task| ((job, index), task)));
+                continue;
+            }
+        };
         let (job, index) = store.resolve(number)?;
-        loaded.tasks.extend(index.map(|index| (number, (job, index))));
-        loaded.jobs.extend(store.job(job)?);
+        loaded.numbers.extend(index.map(|index| (number, (job, index))));
+        match need {
+            Need::Head(_) => loaded.heads.extend(store.head(job)?.map(|head| (job, head))),
+            Need::Job(_) if loaded.jobs.last().is_none_or(|last| last.record.id != job) => {
+                loaded.jobs.extend(store.job(job)?)
+            }
+            _ => {}
+        }
     }
     Ok(loaded)
 }
 
-/// Writes a batch, and then reads the jobs of these numbers.
-pub fn write_one(store: &mut Store, batch: Batch, numbers: Vec<u64>) -> Written {
+/// Writes a batch, and then reads what is needed.
+pub fn write_one(store: &mut Store, batch: Batch, needs: Vec<Need>) -> Written {
     let (outcome, in_words) =
         (if batch.is_empty() { Ok(()) } else { store.commit(&batch) }, |error| format!("{error:#}"));
-    Written { batch, outcome: outcome.map_err(in_words), loaded: load(store, numbers).map_err(in_words) }
+    Written { batch, outcome: outcome.map_err(in_words), loaded: load(store, needs).map_err(in_words) }
 }
 
 impl Disk {
     /// Writes batches until the server ends, or until it is no longer sure to be the only one. This blocks.
-    pub fn write_all(
-        mut store: Store,
-        batches: &mpsc::Receiver<(Batch, Vec<u64>)>,
-        events: &UnboundedSender<Event>,
-    ) {
-        loop {
-            let (batch, numbers) = match batches.recv_timeout(std::time::Duration::from_secs(2)) {
-                Ok(asked) => asked,
-                // A connection that is not used loses its lock.
-                Err(mpsc::RecvTimeoutError::Timeout)
-                    if store.outlives_errors() || store.resolve(0).is_ok() =>
-                {
-                    continue;
+    pub fn write_all(mut store: Store, chores: &mpsc::Receiver<Chore>, events: &UnboundedSender<Event>) {
+        let mut expired: Option<Instant> = None;
+        while !store.is_lost() && !events.is_closed() {
+            match chores.recv_timeout(REST) {
+                Ok(Chore::Write(batch, needs)) => {
+                    let written = write_one(&mut store, *batch, needs);
+                    if let Err(error) = &written.outcome {
+                        tracing::error!(error, "the queue's database cannot be written");
+                    }
+                    // Nobody can be told whether a commit has happened whose connection has broken.
+                    if written.outcome.is_ok() || !store.is_lost() {
+                        let _ = events.send(Event::Written(Box::new(written)));
+                    }
                 }
-                Err(_) => break,
-            };
-            let written = write_one(&mut store, batch, numbers);
-            if let Err(error) = &written.outcome {
-                tracing::error!(error, "the queue's database cannot be written");
-                if !store.outlives_errors() {
-                    break;
+                Ok(Chore::Restore(file, tell)) => {
+                    let restored = store.restore(file);
+                    let has_worked = restored.is_ok();
+                    let _ = tell.send(restored);
+                    if has_worked {
+                        break;
+                    }
+                }
+                Err(mpsc::RecvTimeoutError::Disconnected) => break,
+                Err(mpsc::RecvTimeoutError::Timeout) => {
+                    if store.answers() && expired.is_none_or(|at| at.elapsed() > EXPIRE_EVERY) {
+                        expired = Some(Instant::now());
+                        if let Err(error) = store.expire_variables(super::handle::unix_ms()) {
+                            tracing::warn!(%error, "the variables of old jobs were not deleted");
+                        }
+                    }
                 }
             }
-            let _ = events.send(Event::Written(Box::new(written)));
         }
         let _ = events.send(Event::Deposed);
     }
 
-    pub fn new(meta: Meta, thread: mpsc::Sender<(Batch, Vec<u64>)>) -> Disk {
-        let numbers_below = meta.numbers_below.max(1);
+    pub fn new(meta: Meta, thread: mpsc::Sender<Chore>) -> Disk {
         Disk {
             batch: Batch::default(),
             then: Vec::new(),
@@ -128,9 +178,18 @@ impl Disk {
             due_ms: Some(0),
             not_before_ms: 0,
             thread,
+            next_number: meta.numbers_below.max(1),
+            written: meta.clone(),
             meta,
-            next_number: numbers_below,
-            numbers_below,
+        }
+    }
+
+    /// Uses no number that an earlier server may have used, if its database had reserved those below this one.
+    pub fn skip_numbers(&mut self, below: u64) {
+        if below > self.next_number {
+            // The nodes may have missed its last reservation.
+            self.next_number = below + NUMBERS_AHEAD;
+            self.hurry();
         }
     }
 
@@ -145,7 +204,7 @@ impl Disk {
         if self.next_number + NUMBERS_AHEAD / 2 > self.meta.numbers_below {
             self.hurry();
         }
-        (self.next_number < self.numbers_below).then(|| self.job_number())
+        (self.next_number < self.written.numbers_below).then(|| self.job_number())
     }
 
     pub fn then(&mut self, then: Then) {
@@ -153,6 +212,12 @@ impl Disk {
             self.hurry();
         }
         self.then.push(then);
+    }
+
+    /// Does something again after the next batch, as the database could not be read for it.
+    pub fn again(&mut self, then: Then, now_ms: u64) {
+        self.then.push(then);
+        self.not_before_ms = now_ms + RETRY_MS;
     }
 
     /// Somebody waits for the changes so far.
@@ -163,7 +228,10 @@ impl Disk {
     /// Hands the batch to the thread if it is due. Returns in how many ms it is, otherwise.
     pub fn flush(&mut self, now_ms: u64) -> Option<u64> {
         if self.under_way.is_some()
-            || (self.due_ms.is_none() && self.batch.is_empty() && self.then.is_empty())
+            || (self.due_ms.is_none()
+                && self.batch.is_empty()
+                && self.then.is_empty()
+                && self.meta == self.written)
         {
             return None;
         }
@@ -171,15 +239,18 @@ impl Disk {
         if (now_ms + 1..=now_ms + RETRY_MS).contains(&due_ms) {
             return Some(due_ms - now_ms);
         }
-        if self.batch.meta.is_some() || self.next_number + NUMBERS_AHEAD / 2 > self.numbers_below {
+        if self.next_number + NUMBERS_AHEAD / 2 > self.meta.numbers_below {
             self.meta.numbers_below = self.next_number + NUMBERS_AHEAD;
-            self.batch.meta = Some(self.meta.clone());
         }
-        let wanted = self
-            .then
-            .iter()
-            .flat_map(|then| if let Then::Retry(.., numbers) = then { &numbers[..] } else { &[] });
-        let _ = self.thread.send((std::mem::take(&mut self.batch), wanted.copied().collect()));
+        self.meta.changes += u64::from(!self.batch.jobs.is_empty() || !self.batch.tasks.is_empty());
+        self.batch.meta = (self.meta != self.written).then(|| self.meta.clone());
+        let needs = self.then.iter().flat_map(|then| match then {
+            Then::Retry(.., needs) | Then::Identify(.., needs) => &needs[..],
+            _ => &[],
+        });
+        let _ = self
+            .thread
+            .send(Chore::Write(Box::new(std::mem::take(&mut self.batch)), needs.copied().collect()));
         (self.under_way, self.due_ms) = (Some(std::mem::take(&mut self.then)), None);
         None
     }
@@ -193,7 +264,7 @@ impl Disk {
             self.then.splice(0..0, all.extract_if(.., |then| !then.has_client()));
             self.not_before_ms = now_ms + RETRY_MS;
         } else if let Some(meta) = batch.meta {
-            self.numbers_below = meta.numbers_below;
+            self.written = meta;
         }
         all
     }

@@ -70,6 +70,7 @@ impl Server {
         let task = job.live.get(&run.index).ok_or("it has ended")?;
         let has_devices = task.shares.iter().any(queue_api::Share::has_fixed_devices);
         let ties = [
+            (job.record.is_damaged, "its record in the queue's database is damaged"),
             (job.record.is_allocation, "it runs in the foreground"),
             (!job.record.is_shared, "its folder or its output is in no shared folder"),
             (has_devices, queue_api::Share::FIXED_DEVICES),

@@ -68,6 +68,10 @@ impl From<Stored> for Job {
                 _ => drop(job.live.insert(index, task)),
             }
         }
+        if job.record.ended_ms.is_some() {
+            // The records of these are damaged.
+            std::mem::take(&mut job.waiting).iter().for_each(|index| job.failed.insert(index));
+        }
         job
     }
 }
@@ -92,7 +96,17 @@ impl Job {
         self.completed.contains(index) || self.failed.contains(index)
     }
 
-    /// The tasks with a record that wait for room.
+    /// Whether a task has ended, or its end is on the way to the disk.
+    pub fn has_settled(&self, index: u32) -> bool {
+        !(self.live.contains_key(&index) || self.waiting.contains(index) || self.blocked.contains(index))
+    }
+
+    /// The [returning](Job::returning) tasks that wait for nothing but room.
+    pub fn startable(&self) -> impl Iterator<Item = (u32, &TaskRecord)> {
+        self.returning().filter(|(_, task)| !task.is_in_error)
+    }
+
+    /// The tasks with a record that wait for a further start.
     pub fn returning(&self) -> impl Iterator<Item = (u32, &TaskRecord)> {
         self.live.iter().filter(|(_, task)| task.state != State::Running).map(|(index, task)| (*index, task))
     }
@@ -169,7 +183,11 @@ impl Job {
         let is_wanted = |index: u32| wanted.iter().any(|some| some.is_none_or(|some| some.contains(index)));
         unstarted.chain(self.live.iter().filter(move |(index, _)| is_wanted(**index)).map(
             move |(index, task)| Entry {
-                reason: (task.state != State::Running).then_some(reason),
+                reason: (task.state != State::Running).then_some(if task.is_in_error {
+                    Reason::Error
+                } else {
+                    reason
+                }),
                 ..self.record.entry_of(*index, task, now_ms, with_steps)
             },
         ))

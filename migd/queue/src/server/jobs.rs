@@ -145,6 +145,8 @@ impl Jobs {
     /// Why no task of a job may start.
     pub fn obstacle(&self, job: &Job, now_ms: u64) -> Option<Reason> {
         Some(match self.verdict(job) {
+            _ if job.record.is_damaged => Reason::Damaged,
+            _ if job.record.may_have_run => Reason::MayHaveRun,
             _ if job.record.is_held_by_root => Reason::HeldByRoot,
             _ if job.record.spec.hold => Reason::Held,
             Verdict::Never => Reason::DependencyNever,
@@ -174,7 +176,7 @@ impl Jobs {
         // Copies of services are placed by rules of their own.
         if obstacle.is_none()
             && job.record.copy.is_none()
-            && (!job.waiting.is_empty() || job.returning().next().is_some())
+            && (!job.waiting.is_empty() || job.startable().next().is_some())
             && job.free_places() > 0
         {
             let (line, place) = (line_of(&job.record), (!spec.urgent, spec.nice, id));
@@ -189,6 +191,11 @@ impl Jobs {
             self.begins.pop_first();
             self.refresh(id, now_ms);
         }
+    }
+
+    /// Refreshes the jobs that wait for others of their names, as a job has got another name.
+    pub fn refresh_singletons(&mut self, now_ms: u64) {
+        self.singletons.clone().into_iter().for_each(|id| self.refresh(id, now_ms));
     }
 
     /// Lets inherited jobs start.
@@ -207,6 +214,7 @@ impl Jobs {
         let is_over = job.is_over();
         let is_namesake = |other: &Job| {
             (other.record.owner.uid, &other.record.spec.name) == (job.record.owner.uid, &job.record.spec.name)
+                && !other.is_over()
         };
         let mut namesakes = self
             .singletons

@@ -5,15 +5,18 @@
 //! | this one | the state, and the events |
 //! | `handle` | the tasks that feed it: the database, links to launchers, clients |
 //! | `job`, `jobs`, `nodes`, `disk` | the parts of its state |
-//! | `admission`, `forecast`, `requests`, `actions` | what users ask |
+//! | `admission`, `forecast`, `requests`, `actions`, `backups` | what users ask |
 //! | `schedule` | asks [`loadsched::queue`] what starts, moves and is parked |
 //! | `runs`, `reports` | tasks that run, and what launchers tell of them |
+//! | `silence` | nodes that do not answer |
+//! | `recovery` | runs that the database does not know as the launchers do |
 //! | `gpus` | which GPUs a task gets, and which are in service |
 //! | `homes` | runs that get another home |
 //! | `services`, `service_requests`, `copies` | the state of services, what users ask of them, and how their copies are kept running |
 
 mod actions;
 mod admission;
+mod backups;
 mod clients;
 mod copies;
 mod disk;
@@ -25,25 +28,28 @@ mod homes;
 mod job;
 mod jobs;
 mod nodes;
+mod recovery;
 mod reports;
 mod requests;
 mod runs;
 mod schedule;
 mod service_requests;
 mod services;
+mod silence;
 #[cfg(test)]
 mod simulation;
 
 pub use handle::{Dial, Handle};
 
-use crate::link::{Order, Owner, Report, Serial};
+use crate::link::{Mark, Order, Owner, Report, Serial};
 use crate::store::Reservation;
-use crate::store::Stored;
 use crate::store::records::{Environment, Meta, ServiceRecord};
+use crate::store::{Seal, Stored};
 use disk::{Disk, Then, Written};
 use job::Job;
 use jobs::Jobs;
 use loadsched::queue::{Stalls, Usage};
+use loadsched::services::Standing;
 use nodes::Nodes;
 use queue_api::{DEFAULT_QUEUE, Details, Entry, Filter, Request, Response, Target};
 use runs::Run;
@@ -58,6 +64,15 @@ use tokio::sync::mpsc::UnboundedSender;
 /// How long requests wait after the server's start for the nodes to tell what they have, ms.
 const OPENING_MS: u64 = 3000;
 
+/// A moment by both clocks, ms.
+#[derive(Debug, Clone, Copy)]
+pub struct Now {
+    /// For records, and for the times that users name.
+    pub unix_ms: u64,
+    /// For time-outs. This clock is never set.
+    pub steady_ms: u64,
+}
+
 /// A user's connection.
 #[derive(Clone)]
 pub struct Client {
@@ -67,7 +82,7 @@ pub struct Client {
     answers: UnboundedSender<Answer>,
 }
 
-/// An answer. All but the first two kinds are completed from the database.
+/// An answer. All but the first two kinds are completed by the client's task.
 pub enum Answer {
     Whole(Response),
     Frames(frames::Frames),
@@ -76,6 +91,8 @@ pub enum Answer {
     Details(Box<Details>, Target),
     /// The worst of these tasks is the answer to a wait.
     Ended(Target),
+    /// See [`Request::MakeFolder`].
+    Folder(PathBuf),
 }
 
 impl Client {
@@ -100,8 +117,10 @@ pub enum Event {
     Link(String, Option<(UnboundedSender<Order>, Report)>),
     Report(Arc<str>, Report),
     Written(Box<Written>),
-    /// This comes each second: the nodes that are not down, and whether they are more than half of all.
-    Members(Vec<String>, bool),
+    /// This comes each second: the nodes that are not down, and how they stand to the others.
+    Members(Vec<String>, Standing),
+    /// This node's machine answers, but its daemon does not run.
+    DaemonAway(String),
     /// See [`crate::Cluster::loads`].
     Loads(Vec<(String, f64, f64)>),
     /// A node has this address.
@@ -119,10 +138,11 @@ pub struct Rules {
     node_timeout_ms: u64,
     kill_wait_secs: u64,
     gpu_weight: u32,
+    seal: Seal,
 }
 
 impl Rules {
-    fn new(node: &str, shared: &[PathBuf], settings: &QueueSettings) -> Rules {
+    fn new(node: &str, shared: &[PathBuf], settings: &QueueSettings, seal: Seal) -> Rules {
         let mut queues = settings.named.clone();
         let first = queues.keys().next().filter(|_| !queues.contains_key(DEFAULT_QUEUE));
         let default_queue =
@@ -136,6 +156,7 @@ impl Rules {
             node_timeout_ms: settings.node_timeout.as_millis() as u64,
             kill_wait_secs: settings.kill_wait.as_secs(),
             gpu_weight: settings.gpu_weight,
+            seal,
         }
     }
 
@@ -157,13 +178,22 @@ pub struct Inheritance {
     jobs: Vec<Stored>,
     reservations: Vec<Reservation>,
     services: Vec<ServiceRecord>,
+    /// That of the server's own node.
+    mark: Mark,
 }
 
 pub struct Server {
     rules: Rules,
     /// Unix time, ms.
     now_ms: u64,
+    /// See [`Now::steady_ms`]. The next two are on that clock too.
+    clock_ms: u64,
     started_ms: u64,
+    /// When the server's side has last had no quorum.
+    outvoted_ms: Option<u64>,
+    /// The [changes](Meta::changes) that the database had at the start, and whether a node has known of more.
+    inherited_changes: u64,
+    has_found_gap: bool,
     jobs: Jobs,
     nodes: Nodes,
     runs: BTreeMap<Serial, Run>,
@@ -180,8 +210,9 @@ pub struct Server {
 }
 
 impl Server {
-    fn new(rules: Rules, inheritance: Inheritance, disk: impl FnOnce(Meta) -> Disk, now_ms: u64) -> Server {
-        let Inheritance { meta, jobs, reservations, services } = inheritance;
+    fn new(rules: Rules, inheritance: Inheritance, disk: impl FnOnce(Meta) -> Disk, now: Now) -> Server {
+        let Inheritance { meta, jobs, reservations, services, mark } = inheritance;
+        let Now { unix_ms: now_ms, steady_ms: clock_ms } = now;
         let mut usage = Usage::default();
         for Reservation { hour_ms, uid, cpu_ms, gpu_ms } in reservations {
             usage.add(uid, rules.charge(cpu_ms, gpu_ms), hour_ms);
@@ -189,7 +220,11 @@ impl Server {
         let mut server = Server {
             rules,
             now_ms,
-            started_ms: now_ms,
+            clock_ms,
+            started_ms: clock_ms,
+            outvoted_ms: None,
+            inherited_changes: meta.changes,
+            has_found_gap: false,
             jobs: Jobs::default(),
             nodes: Nodes::default(),
             runs: BTreeMap::new(),
@@ -202,20 +237,42 @@ impl Server {
             early: Some(Vec::new()),
             has_news: true,
         };
-        server.disk.meta.nodes.iter().for_each(|name| _ = server.nodes.place(name, now_ms));
+        server.disk.meta.nodes.iter().for_each(|name| _ = server.nodes.place(name, clock_ms));
         server.jobs.is_recovering = !server.nodes.is_empty();
         let ids: Vec<u64> = jobs.iter().map(|job| job.record.id).collect();
         jobs.into_iter().for_each(|job| server.jobs.insert(Job { is_inherited: true, ..job.into() }));
         ids.iter().for_each(|id| server.jobs.connect(*id, now_ms));
-        for id in ids {
-            server.inherit_runs(id);
-            server.abandon(id, server.rules.node_timeout_ms);
+        for id in &ids {
+            server.inherit_runs(*id);
+            server.abandon(*id, server.rules.node_timeout_ms);
         }
+        for id in ids {
+            server.cancel_if_no_copy(id);
+            // A restore can leave a job open whose tasks have all ended.
+            server.changed(id, false);
+            server.disk.then(Then::Settle(id, Vec::new(), false));
+        }
+        server.take_mark(&mark);
         server
     }
 
-    fn take(&mut self, event: Event, now_ms: u64) {
-        self.now_ms = now_ms;
+    /// Notes the time. If the wall clock was set, the running tasks keep the times that they have run.
+    fn set_time(&mut self, now: Now) {
+        const LEAST_STEP_MS: u64 = 1000;
+        let expected_ms = self.now_ms + (now.steady_ms - self.clock_ms);
+        if now.unix_ms.abs_diff(expected_ms) >= LEAST_STEP_MS {
+            for serial in Vec::from_iter(self.runs.keys().copied()) {
+                let shift = |ms: &mut u64| *ms = (*ms + now.unix_ms).saturating_sub(expected_ms);
+                self.runs.entry(serial).and_modify(|run| shift(&mut run.since_ms));
+                self.change_task(serial, |task| shift(&mut task.running_since_ms));
+            }
+        }
+        self.now_ms = now.unix_ms;
+        self.clock_ms = now.steady_ms;
+    }
+
+    fn take(&mut self, event: Event, now: Now) {
+        self.set_time(now);
         match event {
             Event::Request(client, request) => match &mut self.early {
                 Some(early) => early.push((client, request)),
@@ -223,19 +280,23 @@ impl Server {
             },
             Event::Abandoned(client, job) => self.let_go(&client, job),
             Event::Link(name, link) => {
-                let node = self.nodes.place(&name, now_ms);
+                let node = self.nodes.place(&name, self.clock_ms);
                 let (link, hello) = link.unzip();
                 self.nodes.set_link(node, link);
                 hello.into_iter().for_each(|hello| self.hear(node, hello));
             }
             Event::Report(name, report) => {
-                let node = self.nodes.place(&name, now_ms);
+                let node = self.nodes.place(&name, self.clock_ms);
                 self.hear(node, report);
             }
             Event::Written(written) => self.follow(*written),
-            Event::Members(names, is_majority) => self.count_members(&names, is_majority),
+            Event::Members(names, standing) => self.count_members(&names, standing),
+            Event::DaemonAway(name) => {
+                let node = self.nodes.place(&name, self.clock_ms);
+                self.nodes[node].refused_ms = Some(self.clock_ms);
+            }
             Event::Address(name, address) => {
-                let node = self.nodes.place(&name, now_ms);
+                let node = self.nodes.place(&name, self.clock_ms);
                 self.nodes[node].address = Some(address);
             }
             Event::Loads(loads) => {
@@ -251,10 +312,13 @@ impl Server {
     }
 
     /// Acts on the events so far. Returns in how many ms this has to be called again at the latest.
-    fn act(&mut self, now_ms: u64) -> Option<u64> {
-        self.now_ms = now_ms;
+    fn act(&mut self, now: Now) -> Option<u64> {
+        self.set_time(now);
+        let has_strangers = self.nodes.iter().any(|node| !node.strangers.is_empty());
         let are_there = || !self.nodes.is_empty() && self.nodes.iter().all(|node| node.offer.is_some());
-        if self.early.is_some() && (are_there() || now_ms.abs_diff(self.started_ms) > OPENING_MS) {
+        if self.early.is_some()
+            && (are_there() && !has_strangers || self.clock_ms > self.started_ms + OPENING_MS)
+        {
             self.early
                 .take()
                 .into_iter()
@@ -262,7 +326,7 @@ impl Server {
                 .for_each(|(client, request)| self.receive(client, request));
         }
         if self.jobs.is_recovering && self.has_recovered() {
-            self.jobs.end_recovery(now_ms);
+            self.jobs.end_recovery(self.now_ms);
             self.has_news = true;
         }
         while let Some(id) = self.jobs.doomed.pop() {
@@ -273,13 +337,14 @@ impl Server {
                 Some("the jobs for which it waited have ended otherwise than it needs"),
             );
         }
-        if self.early.is_none() && std::mem::take(&mut self.services.has_news) {
+        // A stranger may be a copy that would be started twice, of a service whose routes would be taken from the proxies.
+        if self.early.is_none() && !has_strangers && std::mem::take(&mut self.services.has_news) {
             self.tend_services();
         }
         if std::mem::take(&mut self.has_news) {
             self.schedule();
         }
-        self.disk.flush(now_ms)
+        self.disk.flush(self.clock_ms)
     }
 
     /// Whether all nodes that ran tasks for an earlier server have told of them, or have had the time to pause them.
@@ -287,38 +352,20 @@ impl Server {
         let is_accounted_for =
             |name: &String| self.nodes.find(name).is_some_and(|node| self.nodes[node].is_accounted_for);
         self.disk.meta.nodes.iter().all(is_accounted_for)
-            || self.now_ms > self.started_ms + self.rules.node_timeout_ms
-    }
-
-    fn count_members(&mut self, names: &[String], is_majority: bool) {
-        for name in names {
-            let node = self.nodes.place(name, self.now_ms);
-            self.nodes[node].seen_ms = self.now_ms;
-        }
-        let reserved = self.reserved();
-        for (node, reserved) in reserved.into_iter().enumerate() {
-            self.nodes[node].send(Order::Reserved(reserved.cpus, reserved.memory));
-            // Without a majority, this may be the side that is cut off, and the others run on.
-            if self.nodes[node].is_linked() || !is_majority {
-                self.nodes[node].seen_ms = self.now_ms;
-            } else if self.now_ms > self.nodes[node].seen_ms + self.rules.node_timeout_ms {
-                self.give_up(node);
-            }
-        }
-        // Half of the nodes are enough for that, so that a cluster of two keeps its services.
-        if is_majority || 2 * names.len() >= self.nodes.len() {
-            self.lose_copies(names);
-        }
-        self.jobs.begin(self.now_ms);
-        (self.has_news, self.services.has_news) = (true, true);
+            || self.clock_ms > self.started_ms + self.rules.node_timeout_ms
     }
 
     /// Does what has waited for a batch.
     fn follow(&mut self, Written { mut batch, outcome, loaded }: Written) {
         let mut submitted: BTreeMap<u64, _> =
             batch.submitted.drain(..).map(|(record, program)| (record.id, (record, program))).collect();
-        let (mut touched, mut retries) = (BTreeSet::new(), Vec::new());
-        for then in self.disk.written(batch, outcome.is_err(), self.now_ms) {
+        let (mut touched, mut readers) = (BTreeSet::new(), Vec::new());
+        let reserved_before = self.disk.written.numbers_below;
+        let all = self.disk.written(batch, outcome.is_err(), self.clock_ms);
+        if self.disk.written.numbers_below != reserved_before {
+            self.send_marks();
+        }
+        for then in all {
             match (then, &outcome) {
                 (Then::Accept(id, client), _) => {
                     let Some((record, program)) = submitted.remove(&id) else { continue };
@@ -335,26 +382,35 @@ impl Server {
                     self.settle(id, &indices, has_completed);
                     touched.insert(id);
                 }
-                (Then::Forget(node, serial), _) => self.nodes[node].send(Order::Forget(serial)),
+                (Then::Forget(node, serial), _) => {
+                    // From then on, only the mark shows that a database without this end is old.
+                    self.send_mark(node);
+                    self.nodes[node].send(Order::Forget(serial));
+                }
                 (Then::Expect(serial, next), _) => drop(self.announce_home(serial, next)),
                 (Then::Open(node), _) => {
                     self.nodes.set_on_disk(node, self.disk.meta.nodes.contains(&self.nodes[node].name))
                 }
-                (Then::Retry(client, request, _), _) => retries.push((client, request)),
+                (then @ (Then::Retry(..) | Then::Identify(..)), _) => readers.push(then),
             }
         }
         touched.iter().for_each(|id| self.wake_waiters(*id));
-        match loaded {
-            Ok(loaded) => {
-                touched.extend(loaded.jobs.iter().map(|job| job.record.id));
-                // One that has not ended is in memory, or was when it was read.
-                let ended = loaded.jobs.into_iter().filter(|job| job.record.ended_ms.is_some());
-                ended.for_each(|job| self.jobs.insert(job.into()));
-                retries.into_iter().for_each(|(client, request)| {
-                    self.carry_out(client, requests::resolved(request, &loaded.tasks))
-                });
+        let loaded = loaded.map(|mut loaded| {
+            touched.extend(loaded.jobs.iter().map(|job| job.record.id));
+            // One that has not ended is in memory, or was when it was read.
+            let ended = loaded.jobs.drain(..).filter(|job| job.record.ended_ms.is_some());
+            ended.for_each(|job| self.jobs.insert(job.into()));
+            loaded
+        });
+        for then in readers {
+            match (then, &loaded) {
+                (Then::Retry(client, request, _), Ok(loaded)) => {
+                    self.carry_out(client, requests::resolved(request, &loaded.numbers), &loaded.heads)
+                }
+                (Then::Retry(client, ..), Err(why)) => client.say(requests::unreadable(why)),
+                (Then::Identify(node, serial, _), Ok(loaded)) => self.identify(node, serial, &loaded.tasks),
+                (then, _) => self.disk.again(then, self.clock_ms),
             }
-            Err(why) => retries.into_iter().for_each(|(client, _)| client.say(requests::unreadable(&why))),
         }
         touched.into_iter().for_each(|id| self.jobs.evict(id));
         self.has_news = true;

@@ -1,7 +1,7 @@
 //! The nodes as the server knows them. A node keeps its place for as long as the server lives.
 
 use super::gpus;
-use crate::link::{Offer, Order};
+use crate::link::{Held, Mark, Offer, Order, Serial};
 use crate::store::records::JobRecord;
 use loadsched::queue::{self as order, Amount, KINDS, Shape};
 use queue_api::gpus::{GPU, GpuEntry, GpuId};
@@ -18,7 +18,7 @@ pub struct Node {
     pub offer: Option<Offer>,
     /// The way to its launcher.
     link: Option<UnboundedSender<Order>>,
-    /// When it was last heard of, or seen as a member.
+    /// When it was last heard of, or seen as a member. All times here are on the steady clock.
     pub seen_ms: u64,
     /// It has told this server what it runs, or has been given up.
     pub is_accounted_for: bool,
@@ -33,6 +33,14 @@ pub struct Node {
     pub proxy: queue_api::services::ProxyState,
     /// The version of the table that its launcher has got last.
     pub table: Option<u64>,
+    /// The last mark that its launcher has got.
+    pub mark: Mark,
+    /// When its machine has last refused a connection to its daemon.
+    pub refused_ms: Option<u64>,
+    /// The runs of its launcher that the server does not know yet, and looks for in the database. It gets no task meanwhile.
+    pub strangers: BTreeMap<Serial, Held>,
+    /// Why it cannot start jobs, by its own word or by what the other nodes have in their shared folders.
+    pub trouble: Option<String>,
 }
 
 #[derive(Default)]
@@ -65,12 +73,14 @@ impl Node {
     }
 
     fn is_ready(&self) -> bool {
-        self.is_linked() && self.is_on_disk
+        self.is_linked() && self.is_on_disk && self.strangers.is_empty()
     }
 
     /// An order that is lost is made up for when the launcher says hello again.
     pub fn send(&self, order: Order) {
-        self.link.iter().zip([order]).for_each(|(link, order)| drop(link.send(order)));
+        if let Some(link) = &self.link {
+            let _ = link.send(order);
+        }
     }
 
     pub fn has_class(&self, class: &str) -> bool {
@@ -112,8 +122,45 @@ impl Nodes {
     }
 
     pub fn set_link(&mut self, node: usize, link: Option<UnboundedSender<Order>>) {
-        (self.all[node].link, self.all[node].work, self.all[node].table) = (link, None, None);
+        let node = &mut self.all[node];
+        node.link = link;
+        node.work = None;
+        node.table = None;
+        node.mark = Mark::default();
+        node.strangers.clear();
         self.version += 1;
+    }
+
+    pub fn take_stranger(&mut self, node: usize, serial: Serial) -> Option<Held> {
+        self.version += 1;
+        self.all[node].strangers.remove(&serial)
+    }
+
+    /// Finds out anew which nodes cannot start jobs.
+    fn find_troubles(&mut self) {
+        let trouble = |node: &Node| {
+            let offer = node.offer.as_ref()?;
+            let lacking = offer.folders.iter().find(|(folder, own)| {
+                let others = self.all.iter().filter(|other| other.name != node.name);
+                own.is_wrong(&Vec::from_iter(
+                    others.filter_map(|other| other.offer.as_ref()?.folders.get(*folder).copied()),
+                ))
+            });
+            let lacking =
+                lacking.map(|(folder, _)| format!("it lacks the shared folder {}", folder.display()));
+            offer.trouble.clone().or(lacking)
+        };
+        let troubles = Vec::from_iter(self.all.iter().map(trouble));
+        for (node, trouble) in
+            self.all.iter_mut().zip(troubles).filter(|(node, trouble)| node.trouble != *trouble)
+        {
+            match &trouble {
+                Some(why) => tracing::warn!(node = node.name, why, "a node is closed to jobs"),
+                None => tracing::info!(node = node.name, "a node is open to jobs again"),
+            }
+            node.trouble = trouble;
+            self.version += 1;
+        }
     }
 
     pub fn set_on_disk(&mut self, node: usize, is_on_disk: bool) {
@@ -129,6 +176,8 @@ impl Nodes {
         let before = self.all[node].offer.as_ref();
         let has_changed =
             before.is_none_or(|it| (&it.classes, it.takes_guests) != (&offer.classes, offer.takes_guests));
+        let is_as_fit =
+            before.is_some_and(|it| (&it.trouble, &it.folders) == (&offer.trouble, &offer.folders));
         let is_same = |(old, new): (&GpuEntry, &GpuEntry)| (&old.id, old.fault) == (&new.id, new.fault);
         let old_gpus = self.all[node].gpus();
         let have_gpus_changed = old_gpus.len() != offer.gpus.len()
@@ -140,6 +189,9 @@ impl Nodes {
         }
         self.version += u64::from(has_changed || have_gpus_changed);
         self.all[node].offer = Some(offer);
+        if !is_as_fit {
+            self.find_troubles();
+        }
         have_gpus_changed
     }
 
@@ -248,7 +300,7 @@ impl Nodes {
             order::Node {
                 total: Amount { cpus: offer.cpus, memory: offer.memory, counted },
                 outside: Amount { memory: offer.declared, ..Amount::default() },
-                is_open: node.is_ready() && !offer.is_draining,
+                is_open: node.is_ready() && !offer.is_draining && node.trouble.is_none(),
             }
         };
         self.all
@@ -259,8 +311,10 @@ impl Nodes {
 
     /// For each node, whether a job can start there now.
     pub fn allowed(&self, job: &JobRecord, queue: &NamedQueue, unfit: &BTreeSet<String>) -> Vec<bool> {
+        let can_be_home =
+            |home: &Node| home.is_ready() && home.offer.as_ref().is_some_and(|offer| offer.trouble.is_none());
         let has_home =
-            job.is_shared || self.find(&job.submit_node).is_some_and(|home| self.all[home].is_ready());
+            job.is_shared || self.find(&job.submit_node).is_some_and(|home| can_be_home(&self.all[home]));
         let is_allowed = |node: &Node| {
             let takes_it = job.is_shared
                 || node.name == job.submit_node

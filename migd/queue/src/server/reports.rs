@@ -1,15 +1,19 @@
-//! What launchers tell, and what follows from the silence of one.
+//! What launchers tell.
 
 use super::Server;
 use super::disk::Then;
-use crate::link::{Cause, End, Held, Offer, Order, Report, RunOrder, RunReport, Serial};
+use crate::link::{Offer, Order, Report, RunOrder, RunReport, Serial};
 use queue_api::{State, StepEntry, journal};
 
 impl Server {
     pub(super) fn hear(&mut self, node: usize, report: Report) {
-        self.nodes[node].heard_ms = self.now_ms;
+        self.nodes[node].heard_ms = self.clock_ms;
         match report {
-            Report::Hello(offer, held) => {
+            Report::Hello(offer, held, mark) => {
+                // A later hello has this server's own mark.
+                if self.nodes[node].offer.is_none() {
+                    self.take_mark(&mark);
+                }
                 self.take_offer(node, offer);
                 self.compare(node, held);
                 (self.has_news, self.services.has_news) = (true, true);
@@ -18,6 +22,12 @@ impl Server {
                 self.take_offer(node, offer);
                 for (serial, bytes) in used {
                     self.note_used(serial, bytes);
+                }
+            }
+            Report::Described(serial, description) => self.recover(node, serial, description),
+            Report::Run(serial, report) if let Some(held) = self.nodes[node].strangers.get_mut(&serial) => {
+                if let RunReport::Ended(end) = report {
+                    held.end = Some(end);
                 }
             }
             Report::Run(serial, RunReport::Ended(end)) if self.runs.contains_key(&serial) => {
@@ -32,9 +42,7 @@ impl Server {
             Report::Run(serial, RunReport::Stayed(next)) => self.hear_stayed(serial, next),
             Report::Run(serial, RunReport::Arrived) => drop(self.hear_next_home(serial, true, None)),
             Report::Proxy(state) => self.nodes[node].proxy = state,
-            Report::Run(serial, RunReport::Health(health, runnable)) => {
-                self.note_health(node, serial, health, runnable)
-            }
+            Report::Run(serial, RunReport::Health(state)) => self.note_health(node, serial, state),
             Report::Run(serial, RunReport::Unwanted) => self.replace_copy(node, serial),
             Report::Echo => self.nodes[node].send(Order::Echo),
             Report::Run(serial, RunReport::Outgrown(bytes)) => self.grow(serial, node, bytes),
@@ -84,7 +92,7 @@ impl Server {
 
     /// Notes where a run's program is: after a move, or as it has had to come home.
     fn note_move(&mut self, serial: Serial, to: &str, failure: Option<String>) {
-        let node = self.nodes.place(to, self.now_ms);
+        let node = self.nodes.place(to, self.clock_ms);
         let Some(run) = self.runs.get_mut(&serial) else { return };
         if run.next.is_none() && std::mem::take(&mut run.is_moving) {
             let target = run.shares.pop().filter(|target| target.node == node);
@@ -100,64 +108,13 @@ impl Server {
         });
     }
 
-    /// Makes the server's runs on a node those that its launcher has.
-    fn compare(&mut self, node: usize, held: Vec<Held>) {
-        self.lose_all_but(node, &held);
-        for one in held {
-            let serial = one.part.serial;
-            if self.hear_next_home(serial, !one.is_moving, one.end.clone()) {
-                continue;
-            }
-            if self.is_unrecorded(&one) {
-                self.adopt(node, &one);
-            }
-            match (self.runs.contains_key(&serial), one.end) {
-                (true, None) => self.repeat_orders(node, &one.part, one.is_moving),
-                (false, None) => self.nodes[node].send(Order::Run(serial, RunOrder::Stop { at_once: true })),
-                (_, Some(end)) => self.hear(node, Report::Run(serial, RunReport::Ended(end))),
-            }
-        }
-        self.nodes[node].is_accounted_for = true;
-        if self.disk.meta.nodes.insert(self.nodes[node].name.clone()) {
-            self.disk.batch.meta = Some(self.disk.meta.clone());
-        }
-        self.disk.then(Then::Open(node));
-        self.disk.hurry();
-    }
-
-    /// Whether an earlier server has started a run, and has died before that was on disk.
-    fn is_unrecorded(&self, Held { part, .. }: &Held) -> bool {
-        let index = part.placement.task.index.unwrap_or(0);
-        let job = self
-            .jobs
-            .get(part.placement.task.job)
-            .filter(|job| job.is_inherited && part.serial > job.record.rerun_after);
-        job.is_some_and(|job| match job.live.get(&index) {
-            Some(task) => task.serial.max(task.offered) < part.serial,
-            None => job.waiting.contains(index) || job.blocked.contains(index),
-        })
-    }
-
-    fn adopt(&mut self, node: usize, Held { part, ran_ms, .. }: &Held) {
-        let home = if part.share == 0 { &self.nodes[node].name } else { &part.placement.shares[0].node };
-        self.record_start(part, home.clone(), self.now_ms.saturating_sub(*ran_ms));
-        // Those that have said hello without their part have never got it, or have lost it.
-        let others =
-            self.runs.get(&part.serial).into_iter().flat_map(|run| &run.parts).map(|(other, _)| *other);
-        for other in
-            Vec::from_iter(others.filter(|other| *other != node && self.nodes[*other].is_accounted_for))
-        {
-            self.lose(part.serial, other);
-        }
-    }
-
     /// Tells a launcher again what it may have missed, and takes in what the server has.
-    fn repeat_orders(&mut self, node: usize, part: &crate::link::Part, is_moving: bool) {
+    pub(super) fn repeat_orders(&mut self, node: usize, part: &crate::link::Part, is_moving: bool) {
         let (serial, now) = (part.serial, &part.placement.shares[part.share]);
         let Some(run) = self.runs.get_mut(&serial).filter(|run| run.next.is_none()) else { return };
         let Some(share) = run.shares.get_mut(part.share) else { return };
         share.amount.memory = share.amount.memory.max(now.memory);
-        let (id, index, is_first_over) = (run.job, run.index, run.parts.iter().any(|(_, end)| end.is_some()));
+        let (id, index, is_first_over) = (run.job, run.index, run.is_over());
         run.order(&self.nodes, &RunOrder::Limit(run.limit_ms));
         let Some((job, task)) = self.jobs.get(id).and_then(|job| Some((job, job.live.get(&index)?))) else {
             return;
@@ -176,36 +133,6 @@ impl Server {
             self.note_move(serial, &now.node, None);
         } else {
             self.nodes[node].send(Order::Run(serial, RunOrder::Memory(Some(now.memory))));
-        }
-    }
-
-    pub(super) fn lose(&mut self, serial: Serial, node: usize) {
-        let ran_ms =
-            self.runs.get(&serial).map_or(0, |run| self.nodes[node].seen_ms.saturating_sub(run.since_ms));
-        let note = Some(format!("it was lost with {}", self.nodes[node].name));
-        self.end_part(serial, node, End { cause: Cause::Lost, ran_ms, note, ..End::default() });
-    }
-
-    /// Loses the parts on a node that have not ended, and that its launcher does not hold.
-    fn lose_all_but(&mut self, node: usize, held: &[Held]) {
-        self.lose_next_homes(node, held);
-        let is_missing = |run: &&super::runs::Run| {
-            run.parts.iter().any(|(own, end)| *own == node && end.is_none())
-                && held.iter().all(|one| one.part.serial != run.serial)
-        };
-        for serial in Vec::from_iter(self.runs.values().filter(is_missing).map(|run| run.serial)) {
-            self.lose(serial, node);
-        }
-    }
-
-    /// Ends the runs of a node that has been silent for so long that it has paused them, if it lives.
-    pub(super) fn give_up(&mut self, node: usize) {
-        self.nodes[node].is_accounted_for = true;
-        self.lose_all_but(node, &[]);
-        self.nodes.set_on_disk(node, false);
-        if self.disk.meta.nodes.remove(&self.nodes[node].name) {
-            tracing::warn!(node = self.nodes[node].name, "the queue gives a silent node up");
-            self.disk.batch.meta = Some(self.disk.meta.clone());
         }
     }
 }

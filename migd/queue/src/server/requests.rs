@@ -1,16 +1,16 @@
 //! Answers users' requests. Those that change jobs are in `actions` and `admission`.
 
-use super::disk::Then;
+use super::disk::{Need, Then};
 use super::frames::Frames;
 use super::job::Job;
 use super::{Answer, Client, Server};
 use crate::error;
-use crate::store::is_chosen;
+use crate::store::{Stored, is_chosen};
 use api::{ApiError, ErrorKind};
 use queue_api::gpus::GPU;
 use queue_api::{
     Action, Change, Condition, Dependency, Details, Entry, Filter, Indices, MAX_ARRAY, NodeEntry, Overview,
-    QueueEntry, Request, Response, Target, TaskId,
+    Places, QueueEntry, Request, Response, Target, TaskId,
 };
 use std::collections::{BTreeMap, HashMap};
 
@@ -37,6 +37,15 @@ fn unknown(target: &Target) -> ApiError {
     )
 }
 
+/// The job of a target among those that were read, if it has one of the target's tasks.
+fn head_of<'a>(heads: &'a HashMap<u64, Stored>, target: &Target) -> Result<&'a Stored, ApiError> {
+    let has_any = |head: &&Stored| {
+        let has = |index| head.record.spec.array.as_ref().is_some_and(|array| array.indices.contains(index));
+        target.indices.as_ref().is_none_or(|indices| indices.iter().any(has))
+    };
+    heads.get(&target.job).filter(has_any).ok_or_else(|| unknown(target))
+}
+
 /// The jobs that a request names.
 fn named(request: &mut Request) -> (&mut [Target], &mut [Dependency]) {
     match request {
@@ -50,7 +59,10 @@ fn named(request: &mut Request) -> (&mut [Target], &mut [Dependency]) {
         Request::Act(Action::Update(Change { after: Some(after), .. }), targets) => (targets, after),
         Request::Act(_, targets) => (targets, &mut []),
         Request::Steps(_) | Request::Finish(_) | Request::Usage(..) | Request::Overview => (&mut [], &mut []),
-        Request::Services | Request::Serve(_) => (&mut [], &mut []),
+        Request::Services | Request::Serve(_) | Request::Places | Request::MakeFolder(_) => {
+            (&mut [], &mut [])
+        }
+        Request::Backup | Request::Restore(_) => (&mut [], &mut []),
     }
 }
 
@@ -86,11 +98,17 @@ impl Server {
         let on_jobs = after.iter().filter(|one| one.condition != Condition::Singleton).map(|one| one.on.job);
         let numbers: Vec<u64> = targets.iter().map(|target| target.job).chain(on_jobs).collect();
         if numbers.iter().all(|number| self.jobs.get(*number).is_some()) {
-            return self.carry_out(client, request);
+            return self.carry_out(client, request, &HashMap::new());
         }
         // A job that is there now may have ended and left when the others have been read.
         let may_leave = |number: &u64| self.jobs.get(*number).is_none_or(|job| !job.has_work());
-        let wanted = numbers.into_iter().filter(may_leave).collect();
+        // A question about some tasks of an array must not read all others.
+        let need = match request {
+            Request::List(_) => Need::Number,
+            Request::Show(_) | Request::Wait(_) | Request::Reclaim(_) => Need::Head,
+            _ => Need::Job,
+        };
+        let wanted = numbers.into_iter().filter(may_leave).map(need).collect();
         self.disk.then(Then::Retry(client, request, wanted));
     }
 
@@ -102,7 +120,8 @@ impl Server {
         self.jobs.get(target.job).filter(has_any)
     }
 
-    pub(super) fn carry_out(&mut self, client: Client, request: Request) {
+    /// `heads`: the jobs that were read for it without their tasks.
+    pub(super) fn carry_out(&mut self, client: Client, request: Request, heads: &HashMap<u64, Stored>) {
         let refuse = |error| client.say(Response::Error(error));
         match request {
             Request::Submit(spec, launch) => self.submit(&client, *spec, *launch).unwrap_or_else(refuse),
@@ -121,11 +140,11 @@ impl Server {
             Request::Reclaim(target) if self.reclaim(&client, target.job) => {
                 client.say(Response::Submitted(target.job))
             }
-            Request::Reclaim(target) => self.wait(&client, target).unwrap_or_else(refuse),
+            Request::Reclaim(target) => self.wait(&client, target, heads).unwrap_or_else(refuse),
             Request::Finish(exit) => self.finish(&client, exit),
             Request::List(filter) => self.list(&client, filter),
-            Request::Show(target) => self.show(&client, target).unwrap_or_else(refuse),
-            Request::Wait(target) => self.wait(&client, target).unwrap_or_else(refuse),
+            Request::Show(target) => self.show(&client, target, heads).unwrap_or_else(refuse),
+            Request::Wait(target) => self.wait(&client, target, heads).unwrap_or_else(refuse),
             Request::Act(action, targets) => {
                 let outcomes = targets.iter().map(|target| self.apply(&client, &action, target)).collect();
                 self.disk.then(Then::Answer(client, Answer::Whole(Response::Outcomes(outcomes))));
@@ -139,6 +158,21 @@ impl Server {
                 Ok(()) => self.disk.then(Then::Answer(client, Answer::Whole(Response::Done))),
                 Err(error) => refuse(error),
             },
+            Request::Places => {
+                let digest = self.rules.seal.digest("folder", &client.owner.uid.to_string());
+                client.say(Response::Places(Places {
+                    shared: self.rules.shared.clone(),
+                    secret_name: digest.to_hex()[..24].into(),
+                }))
+            }
+            Request::MakeFolder(base) if self.rules.shared.contains(&base) => {
+                client.answer(Answer::Folder(base))
+            }
+            Request::MakeFolder(_) => client.say(Response::Done),
+            // The client's task carries these out, when all so far is on disk.
+            Request::Backup | Request::Restore(_) => {
+                self.disk.then(Then::Answer(client, Answer::Whole(Response::Done)))
+            }
             Request::Overview => client.say(Response::Overview(self.overview())),
         }
     }
@@ -191,22 +225,36 @@ impl Server {
         client.answer(Answer::Frames(frames));
     }
 
-    fn show(&mut self, client: &Client, target: Target) -> Result<(), ApiError> {
-        let job = self.job_of(&target).ok_or_else(|| unknown(&target))?;
-        let launch = || job.program.whole();
+    fn show(
+        &mut self,
+        client: &Client,
+        target: Target,
+        heads: &HashMap<u64, Stored>,
+    ) -> Result<(), ApiError> {
+        let (record, program) = match self.job_of(&target) {
+            Some(job) => (&job.record, &job.program),
+            None => head_of(heads, &target).map(|head| (&head.record, &head.program))?,
+        };
         let details = Details {
-            spec: job.record.spec.clone(),
-            launch: client.owner.may_act_for(job.record.owner.uid, &job.record.owner.name).then(launch),
-            submit_node: job.record.submit_node.clone(),
-            gid: job.record.owner.gid,
+            spec: record.spec.clone(),
+            launch: client.owner.may_act_for(record.owner.uid, &record.owner.name).then(|| program.whole()),
+            submit_node: record.submit_node.clone(),
+            gid: record.owner.gid,
             entries: self.entries(&Filter { targets: vec![target.clone()], ..Filter::default() }),
         };
         self.disk.then(Then::Answer(client.clone(), Answer::Details(Box::new(details), target)));
         Ok(())
     }
 
-    fn wait(&mut self, client: &Client, target: Target) -> Result<(), ApiError> {
-        let job = self.job_of(&target).ok_or_else(|| unknown(&target))?;
+    fn wait(
+        &mut self,
+        client: &Client,
+        target: Target,
+        heads: &HashMap<u64, Stored>,
+    ) -> Result<(), ApiError> {
+        let Some(job) = self.job_of(&target) else {
+            return head_of(heads, &target).map(|_| client.answer(Answer::Ended(target)));
+        };
         let indices =
             target.indices.map(|indices| indices.iter().filter(|index| job.has_task(*index)).collect());
         if let Some(job) = self.jobs.get_mut(target.job) {
@@ -221,7 +269,31 @@ impl Server {
         let Some(job) = self.jobs.get_mut(id) else { return };
         let mut waiters = std::mem::take(&mut job.waiters);
         waiters.extend(job.is_over().then(|| job.holder.take()).flatten().map(|holder| (None, holder)));
+        let in_error = Vec::from_iter(
+            job.returning().filter(|(_, task)| task.is_in_error).take_while(|_| !waiters.is_empty()),
+        );
         waiters.retain(|(indices, client)| {
+            // A task with an error would keep its waiters for ever.
+            let is_stuck = |index: u32| {
+                job.has_ended(index) || job.live.get(&index).is_some_and(|task| task.is_in_error)
+            };
+            if let Some((index, task)) =
+                in_error.iter().find(|(index, _)| indices.as_ref().is_none_or(|all| all.contains(*index)))
+                && indices
+                    .as_ref()
+                    .map_or(job.waiting.is_empty() && job.live.len() == in_error.len(), |all| {
+                        all.iter().all(is_stuck)
+                    })
+            {
+                let entry = Entry {
+                    reason: Some(queue_api::Reason::Error),
+                    ..job.record.entry_of(*index, task, 0, false)
+                };
+                let mut entry = Box::new(entry);
+                super::frames::hide(&mut entry, &client.owner);
+                client.say(Response::Ended(entry));
+                return false;
+            }
             let have_ended = indices
                 .as_ref()
                 .map_or(job.is_over(), |indices| indices.iter().all(|index| job.has_ended(index)));
@@ -280,7 +352,8 @@ impl Server {
                     name: node.name.clone(),
                     address: node.address,
                     is_up: node.is_linked(),
-                    is_draining: offer.is_draining,
+                    is_draining: offer.is_draining || node.trouble.is_some(),
+                    trouble: node.trouble.clone(),
                     cpus: (reserved.cpus, offer.cpus),
                     memory: (reserved.memory + offer.declared, offer.memory),
                     counted: offer

@@ -9,11 +9,14 @@ use crate::link::{Cause, End, Order, Part, RunOrder, Serial, Work};
 use crate::store::records::{JobRecord, TaskRecord};
 use loadsched::queue::{self as order, Amount};
 use queue_api::gpus::{GPU, GpuUse};
-use queue_api::{Exit, Placement, Response, Share, State, Sum, TaskId, node_order};
+use queue_api::{Dialect, Exit, Placement, Response, Share, State, Sum, TaskId, node_order};
 use std::collections::BTreeMap;
 
 /// How often a task is started again after the loss of a node. It may be the cause.
 const MOST_RESTARTS: u32 = 20;
+/// The statuses by which a job of Grid Engine asks to run again, and to stay in the queue with an error.
+const RUN_AGAIN: Exit = Exit::Code(99);
+const IN_ERROR: Exit = Exit::Code(100);
 
 /// One start of a task.
 pub struct Run {
@@ -34,6 +37,8 @@ pub struct Run {
     /// It is being parked until there is so much memory for it, bytes.
     pub parked_for: Option<u64>,
     pub next: Option<NextHome>,
+    /// See [`TaskRecord::is_presumed_lost`].
+    pub is_presumed_lost: bool,
 }
 
 /// How long a task may still run.
@@ -77,6 +82,7 @@ impl Run {
             used_bytes: 0,
             parked_for: None,
             next: None,
+            is_presumed_lost: false,
         };
         run.can_park &= job.copy.is_none();
         task.next_home.iter().for_each(|name| run.head_for(task.offered, nodes.place(name, now_ms)));
@@ -93,15 +99,29 @@ impl Run {
         parts.for_each(|(node, _)| nodes[*node].send(Order::Run(self.serial, order.clone())));
     }
 
+    /// Whether a node has a part of it that has not ended.
+    pub fn awaits(&self, node: usize) -> bool {
+        self.parts.iter().any(|(own, end)| *own == node && end.is_none())
+    }
+
+    /// Whether a part has ended so that the others are to be killed. At the time limit, each gives its own processes their grace.
+    pub fn is_over(&self) -> bool {
+        let ends_all = |(at, (_, end)): (usize, &(usize, Option<End>))| {
+            end.as_ref()
+                .is_some_and(|end| end.cause != Cause::TimeLimit && (at == 0 || end.cause != Cause::Stopped))
+        };
+        self.parts.iter().enumerate().any(ends_all)
+    }
+
     /// The end of the whole, if all parts have ended.
     fn end(&self) -> Option<End> {
         let ends: Vec<&End> = self.parts.iter().map(|(_, end)| end.as_ref()).collect::<Option<_>>()?;
         let is_fault = |end: &&&End| !matches!(end.cause, Cause::Exited | Cause::Stopped);
         let telling = match ends[0] {
             End { cause: Cause::Stopped, .. } => ends.iter().find(is_fault),
-            // A script fails as soon as its ranks cannot be reached, which is before the loss of their node is known.
+            // A script fails as soon as its ranks cannot be reached, which is before the reason for that is known.
             End { cause: Cause::Exited, exit, .. } if *exit != Some(Exit::Code(0)) => {
-                ends.iter().find(|end| end.cause == Cause::Lost)
+                ends.iter().find(|end| matches!(end.cause, Cause::Lost | Cause::Unfit | Cause::TimeLimit))
             }
             _ => None,
         };
@@ -146,7 +166,7 @@ impl Server {
     pub(super) fn inherit_runs(&mut self, id: u64) {
         let Some(job) = self.jobs.get(id) else { return };
         for (index, task) in job.live.iter().filter(|(_, task)| task.state == State::Running) {
-            self.runs.insert(task.serial, Run::of(&job.record, *index, task, &mut self.nodes, self.now_ms));
+            self.runs.insert(task.serial, Run::of(&job.record, *index, task, &mut self.nodes, self.clock_ms));
         }
     }
 
@@ -281,7 +301,14 @@ impl Server {
         let task = TaskRecord {
             number: part.placement.number,
             serial: part.serial,
-            born: if job.record.copy.is_some() { part.serial } else { 0 },
+            born: match job.record.copy {
+                Some(_) if earlier.serial == part.serial => earlier.born,
+                Some(_) => part.serial,
+                None => 0,
+            },
+            is_presumed_lost: false,
+            is_in_error: false,
+            exit: None,
             state: State::Running,
             restarts: part.placement.restarts,
             shares: part.placement.shares.clone(),
@@ -294,7 +321,7 @@ impl Server {
             lost_home: None,
             ..earlier
         };
-        self.runs.insert(part.serial, Run::of(&job.record, index, &task, &mut self.nodes, self.now_ms));
+        self.runs.insert(part.serial, Run::of(&job.record, index, &task, &mut self.nodes, self.clock_ms));
         self.disk.batch.tasks.insert((id, index), Some(task.clone()));
         job.live.insert(index, task);
         if job.waiting.is_empty() || job.free_places() == 0 {
@@ -313,16 +340,20 @@ impl Server {
             self.settle_home(serial);
             return;
         }
-        if let (Cause::Unfit, Some(job)) = (end.cause, self.jobs.get_mut(run.job)) {
+        // A node that has closed itself gets no task until it is well, and then it will do for this job too.
+        let is_closed = self.nodes[node].trouble.is_some();
+        if end.cause == Cause::NotStarted {
+            end.cause = if is_closed { Cause::Unfit } else { Cause::Exited };
+        }
+        if let (Cause::Unfit, Some(job), false) = (end.cause, self.jobs.get_mut(run.job), is_closed) {
             let refuser = if job.record.is_shared { node } else { run.shares[0].node };
             job.unfit.insert(self.nodes[refuser].name.clone());
             job.allowed.0 = 0;
         }
-        let is_over = at == 0 || end.cause != Cause::Stopped;
         run.parts[at].1 = Some(end);
         match run.end() {
             Some(end) => self.end_run(serial, self.lost_at_next_home(serial, end)),
-            None if is_over => run.order(&self.nodes, &RunOrder::Stop { at_once: true }),
+            None if run.is_over() => run.order(&self.nodes, &RunOrder::Stop { at_once: true }),
             None => {}
         }
     }
@@ -344,10 +375,20 @@ impl Server {
             (task.exit.or(end.exit), end.is_saved, end.note.or(task.note));
         task.shares[0].memory = run.parked_for.filter(|_| end.is_saved).unwrap_or(task.shares[0].memory);
         let (can_wait, is_copy) = (!record.is_allocation, record.copy.is_some());
-        self.services.note_end(record, &mut task, (end.cause, end.ran_ms, note), self.now_ms);
+        self.services.note_end(record, &mut task, (end.cause, end.ran_ms, note), self.clock_ms);
+        let is_of_grid_engine =
+            job.program.launch.dialect == Dialect::GridEngine && can_wait && end.cause == Cause::Exited;
+        task.is_presumed_lost = run.is_presumed_lost && task.lost_home.is_none() && !task.is_requeued;
+        task.is_in_error = is_of_grid_engine
+            && task.exit == Some(IN_ERROR)
+            && !task.is_requeued
+            && task.cancelled_by.is_none();
         task.state = match end.cause {
             _ if task.cancelled_by.is_some() && (is_copy || end.cause != Cause::Exited) => State::Cancelled,
-            _ if task.is_requeued || is_copy => State::Pending,
+            _ if task.is_requeued || is_copy || task.is_in_error => State::Pending,
+            _ if is_of_grid_engine && task.exit == Some(RUN_AGAIN) && task.cancelled_by.is_none() => {
+                State::Pending
+            }
             Cause::Lost if can_wait && !record.spec.no_requeue && task.restarts < MOST_RESTARTS => {
                 State::Pending
             }
@@ -377,6 +418,14 @@ impl Server {
         };
         self.usage.add(record.owner.uid, self.rules.charge(reserved_cpu_ms, reserved_gpu_ms), self.now_ms);
         self.disk.batch.add_usage(self.now_ms, record.owner.uid, sum);
+        if end.cause == Cause::Unfit && task.state.has_ended() {
+            // Its other tasks would wait for ever.
+            job.unfit.clear();
+            job.allowed.0 = 0;
+        }
+        if task.is_in_error {
+            self.disk.then(Then::Settle(run.job, Vec::new(), false));
+        }
         if matches!(task.state, State::Cancelled | State::Pending) {
             self.discard_image(&mut task);
         }
@@ -385,16 +434,19 @@ impl Server {
             return self.end_task(run.job, run.index, TaskRecord { cancelled_by, ..task });
         }
         if task.state == State::Pending {
-            let TaskRecord { number, serial, offered, cpu_ms, note, goes_on, .. } = task;
-            let restarts = task.restarts + u32::from(end.cause != Cause::Unfit);
             task = TaskRecord {
-                number,
-                serial,
-                offered,
-                restarts,
-                cpu_ms,
-                note,
-                goes_on,
+                number: task.number,
+                serial: task.serial,
+                born: task.born,
+                offered: task.offered,
+                restarts: task.restarts + u32::from(end.cause != Cause::Unfit),
+                cpu_ms: task.cpu_ms,
+                time_secs: task.time_secs,
+                exit: task.exit.filter(|_| task.is_in_error),
+                note: task.note,
+                goes_on: task.goes_on,
+                is_presumed_lost: task.is_presumed_lost,
+                is_in_error: task.is_in_error,
                 ..TaskRecord::default()
             };
         }

@@ -92,7 +92,7 @@ impl Server {
             let (Some(shape), mut places) = (self.nodes.shape(resources), job.free_places()) else {
                 continue;
             };
-            for (index, task) in job.returning().take(places.min(DEPTH as u64) as usize) {
+            for (index, task) in job.startable().take(places.min(DEPTH as u64) as usize) {
                 let time_ms = super::runs::limit_ms(&job.record, task);
                 let mut one = Candidate {
                     job: id,

@@ -6,7 +6,7 @@ use crate::error;
 use crate::store::records::ServiceRecord;
 use api::{ApiError, ErrorKind};
 use queue_api::services::{
-    CopyEntry, Listing, MAX_COPIES, MAX_ROUTES, Route, ServiceEntry, ServiceSpec, Wish,
+    CopyEntry, Listing, MOST_OF_CLUSTER, MOST_OF_USER, Route, ServiceEntry, ServiceSpec, Wish,
 };
 use queue_api::{Launch, Memory, Program, Resources, Spec, State};
 
@@ -19,6 +19,15 @@ fn wrong(why: impl Into<String>, next: &str) -> ApiError {
 
 fn refused(why: impl Into<String>, next: &str) -> ApiError {
     error(ErrorKind::Refused, "", why, next)
+}
+
+fn validate(spec: &ServiceSpec) -> Result<(), ApiError> {
+    spec.validate().map_err(|why| wrong(why, "see `mosctl service start --help`"))
+}
+
+/// Whether the copies of a service listen at this port of their nodes.
+fn has_port(spec: &ServiceSpec, port: u16) -> bool {
+    spec.port == Some(port) && spec.address.is_none()
 }
 
 fn may_change(client: &Client, service: &Service) -> bool {
@@ -52,7 +61,8 @@ impl Server {
         let record = changed.map_err(|error| ApiError { what: what.into(), ..error })?;
         let name = record.spec.name.clone();
         self.disk.batch.services.insert(name.clone(), Some(record.clone()));
-        self.services.all.entry(name).or_default().record = record;
+        self.services.all.entry(name.clone()).or_default().record = record;
+        self.send_claims(&name);
         self.services.has_news = true;
         Ok(())
     }
@@ -71,20 +81,30 @@ impl Server {
         }
     }
 
-    /// Fails unless a service can be as this one says, beside the others.
-    fn check_service(&self, spec: &ServiceSpec) -> Result<(), ApiError> {
-        spec.validate().map_err(|why| wrong(why, "see `mosctl service start --help`"))?;
+    /// Fails if a user, or all users together, would have too many copies or routes with this service as it is to be.
+    fn check_counts(&self, changed: &ServiceRecord) -> Result<(), ApiError> {
         let others = self
             .services
             .all
             .values()
-            .map(|service| &service.record.spec)
-            .filter(|other| other.name != spec.name);
-        if others.chain([spec]).map(|one| u64::from(one.copies.max(1))).sum::<u64>() > MAX_COPIES.into() {
-            return Err(refused(
-                format!("all services together have {MAX_COPIES} copies at most"),
-                "ask for fewer",
-            ));
+            .map(|service| &service.record)
+            .filter(|other| other.spec.name != changed.spec.name);
+        let all = Vec::from_iter(others.chain([changed]));
+        let copies: fn(&ServiceRecord) -> u64 = |record| record.spec.copies.max(1).into();
+        for (things, count) in [("copies", copies), ("routes", |record| record.routes.len() as u64)] {
+            let own = all.iter().filter(|record| record.job.owner.uid == changed.job.owner.uid);
+            if own.map(|record| count(record)).sum::<u64>() > MOST_OF_USER {
+                return Err(refused(
+                    format!("one user's services have {MOST_OF_USER} {things} at most"),
+                    "ask for fewer",
+                ));
+            }
+            if all.iter().map(|record| count(record)).sum::<u64>() > MOST_OF_CLUSTER {
+                return Err(refused(
+                    format!("all services together have {MOST_OF_CLUSTER} {things} at most"),
+                    "ask for fewer",
+                ));
+            }
         }
         Ok(())
     }
@@ -95,7 +115,11 @@ impl Server {
         spec: ServiceSpec,
         launch: Launch,
     ) -> Result<ServiceRecord, ApiError> {
-        self.check_service(&spec)?;
+        validate(&spec)?;
+        if let Some((_, route)) = self.services.routes().find(|(_, route)| has_port(&spec, route.port)) {
+            let why = format!("port {} has a route, which every node listens at", route.port);
+            return Err(refused(why, "let the service listen on $PORT, or at another port"));
+        }
         if self.services.all.contains_key(&spec.name) {
             return Err(refused(
                 format!("there is a service {} already", spec.name),
@@ -133,8 +157,7 @@ impl Server {
             // A copy may reserve no CPU.
             resources.memory = Some(Memory::PerNode(bytes.saturating_mul(spec.cpus.max(1).into())));
         }
-        let is_shared =
-            |folder: &queue_api::Text| self.is_shared(&Launch { stdout: folder.clone(), ..launch.clone() });
+        let is_shared = |folder: &queue_api::Text| launch.leads_into(&self.rules.shared, folder.path());
         if spec.checkpoints.as_ref().is_some_and(|(_, folder)| job.is_shared && !is_shared(folder)) {
             return Err(wrong("no other node would find its checkpoints", "name a shared folder with -C"));
         }
@@ -142,7 +165,13 @@ impl Server {
             // Such a copy cannot start as a guest.
             job.spec.resources.on = vec![job.submit_node.clone()];
         }
-        Ok(ServiceRecord { spec, job, launch, ..ServiceRecord::default() })
+        let record = ServiceRecord {
+            spec,
+            job,
+            launch: Launch { links: Vec::new(), ..launch },
+            ..ServiceRecord::default()
+        };
+        self.check_counts(&record).map(|()| record)
     }
 
     fn check_address(&self, client: &Client, holder: Option<&Service>) -> Result<(), ApiError> {
@@ -159,7 +188,8 @@ impl Server {
     fn scaled(&self, client: &Client, name: &str, copies: u32) -> Result<ServiceRecord, ApiError> {
         let mut record = self.own_service(client, name)?;
         record.spec.copies = copies;
-        self.check_service(&record.spec).map(|()| record)
+        validate(&record.spec)?;
+        self.check_counts(&record).map(|()| record)
     }
 
     fn with_route(&self, client: &Client, route: Route) -> Result<ServiceRecord, ApiError> {
@@ -177,8 +207,14 @@ impl Server {
                 self.services.all.values().find(|service| service.record.spec.address == route.address),
             )?;
         }
-        if self.services.routes().count() >= MAX_ROUTES {
-            return Err(refused(format!("a cluster has {MAX_ROUTES} routes at most"), "remove some"));
+        if let Some(service) =
+            self.services.all.values().find(|service| has_port(&service.record.spec, route.port))
+        {
+            let why = format!(
+                "the copies of {} listen at port {}, and a route would take it from them",
+                service.record.spec.name, route.port
+            );
+            return Err(refused(why, "choose another port"));
         }
         for (service, other) in self.services.routes().filter(|(_, other)| other.port == route.port) {
             let why = match () {
@@ -192,7 +228,7 @@ impl Server {
             return Err(refused(format!("port {} {why}", route.port), "see `mosctl route list`"));
         }
         record.routes.push(route);
-        Ok(record)
+        self.check_counts(&record).map(|()| record)
     }
 
     fn without_route(&self, client: &Client, wanted: &Route) -> Result<ServiceRecord, ApiError> {

@@ -40,7 +40,7 @@ pub struct Copy {
     /// The mean number of its threads that want a CPU.
     pub runnable: f64,
     pub failures: u32,
-    /// The end of its pause, ms.
+    /// The end of its pause, ms. All times here are on the steady clock.
     pub starts_at_ms: u64,
     /// Why it cannot start.
     pub obstacle: Option<&'static str>,
@@ -50,6 +50,15 @@ pub struct Copy {
     pub misplaced_ms: Option<u64>,
     /// How often it was told to move from this home, and when last, ms.
     pub told_to_move: (u32, u64),
+}
+
+impl Service {
+    /// Whether a copy may run only with a lease. One that is not shared has only one home, whose launcher ends it before it starts
+    /// the next.
+    pub fn needs_lease(&self) -> bool {
+        let spec = &self.record.spec;
+        self.record.job.is_shared && (spec.copies <= 1 || spec.checkpoints.is_some())
+    }
 }
 
 /// The name of the lease of a copy.

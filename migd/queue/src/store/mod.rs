@@ -1,102 +1,104 @@
 //! The queue's database: `schema.sql` has its tables, and `records` what their JSON holds.
+//!
+//! | file | what |
+//! |---|---|
+//! | this one | the one writer, and its transactions |
+//! | `writing`, `reading`, `history` | changes, jobs, and what has ended |
+//! | `upgrade`, `backup` | earlier formats, and the files of `mosq backup` |
+//! | `seal` | encryption and signatures |
+//! | `sql`, `postgres` | the two kinds of databases |
 
+mod backup;
 mod history;
+mod postgres;
+mod reading;
 pub mod records;
+mod seal;
 mod sql;
+#[cfg(test)]
+mod tests;
+mod upgrade;
+mod writing;
 
-pub use history::{Reservation, chosen_indices, is_chosen};
+pub use history::{History, Reservation, chosen_indices, is_chosen};
+pub use postgres::Lock;
+pub use reading::Stored;
+pub use seal::Seal;
 pub use sql::Location;
+pub use writing::Batch;
 
-use anyhow::{Context, Result, ensure};
-use queue_api::Sum;
-use records::{Environment, JobRecord, Meta, Program, ServiceRecord, TaskRecord};
+use anyhow::{Result, bail, ensure};
+use records::{Environment, Meta};
+use serde::Serialize;
 use serde::de::DeserializeOwned;
 use sql::Value::{Number, Text};
 use sql::{Row, Sql};
-use std::collections::{BTreeMap, HashMap};
-use std::sync::{Arc, Weak};
+use std::collections::HashMap;
+use std::fmt::{Display, Write};
+use std::sync::Weak;
 
-const FORMAT: u32 = 3;
-/// Adds the columns of format 3 to an older table `usage`. `schema.sql` only creates missing tables.
-const TO_FORMAT_3: &str = "ALTER TABLE usage ADD COLUMN reserved_gpu_ms BIGINT NOT NULL DEFAULT 0; \
-    ALTER TABLE usage ADD COLUMN gpu_busy_ms BIGINT NOT NULL DEFAULT 0; \
-    ALTER TABLE usage ADD COLUMN gpu_peak_bytes BIGINT NOT NULL DEFAULT 0";
+const FORMAT: u32 = 4;
 /// The end of what has not ended.
 const NEVER: i64 = i64::MAX;
 const HOUR_MS: u64 = 3_600_000;
+/// The most rows that are read at a time.
+const PAGE: usize = 1000;
+/// Begins a column of plain text that is written as JSON. No name has this character.
+const ESCAPED: char = '\u{1}';
 
-/// Changes that reach the disk together.
-#[derive(Debug, Default)]
-pub struct Batch {
-    pub meta: Option<Meta>,
-    /// New jobs.
-    pub submitted: Vec<(JobRecord, Arc<Program>)>,
-    pub jobs: BTreeMap<u64, JobRecord>,
-    /// By job and index. `None` removes the record.
-    pub tasks: BTreeMap<(u64, u32), Option<TaskRecord>>,
-    /// By name. `None` removes the record.
-    pub services: BTreeMap<String, Option<ServiceRecord>>,
-    /// Additions, by hour and user.
-    usage: Vec<(u64, u32, Sum)>,
-}
-
-impl Batch {
-    pub fn is_empty(&self) -> bool {
-        self.meta.is_none()
-            && self.submitted.is_empty()
-            && self.jobs.is_empty()
-            && self.tasks.is_empty()
-            && self.services.is_empty()
-            && self.usage.is_empty()
-    }
-
-    /// Adds a run that has ended.
-    pub fn add_usage(&mut self, now_ms: u64, uid: u32, more: Sum) {
-        let hour_ms = now_ms - now_ms % HOUR_MS;
-        let is_same = |(hour, user, sum): &&mut (u64, u32, Sum)| {
-            (*hour, *user, &sum.account) == (hour_ms, uid, &more.account)
-        };
-        match self.usage.iter_mut().find(is_same) {
-            Some((.., sum)) => {
-                sum.tasks += more.tasks;
-                sum.reserved_cpu_ms += more.reserved_cpu_ms;
-                sum.cpu_ms += more.cpu_ms;
-                sum.peak_bytes = sum.peak_bytes.max(more.peak_bytes);
-                sum.reserved_gpu_ms += more.reserved_gpu_ms;
-                sum.gpu_use = sum.gpu_use.then(more.gpu_use);
-            }
-            None => self.usage.push((hour_ms, uid, more)),
-        }
-    }
-
-    /// Takes over the changes of an earlier batch that has failed, without its new jobs.
-    pub fn add_earlier(&mut self, mut earlier: Batch) {
-        earlier.jobs.append(&mut self.jobs);
-        earlier.tasks.append(&mut self.tasks);
-        (self.jobs, self.tasks, self.meta) = (earlier.jobs, earlier.tasks, self.meta.take().or(earlier.meta));
-        earlier.services.append(&mut self.services);
-        self.services = earlier.services;
-        self.usage.append(&mut earlier.usage);
-    }
-}
-
-/// A job with all its records.
-#[derive(Debug)]
-pub struct Stored {
-    pub record: JobRecord,
-    pub program: Arc<Program>,
-    pub tasks: Vec<(u32, TaskRecord)>,
+/// A database with its key.
+#[derive(Clone)]
+pub struct Database {
+    pub location: Location,
+    pub seal: Seal,
 }
 
 /// A connection to the database. It blocks.
 pub struct Store {
     sql: Sql,
-    /// The environments that were read.
+    seal: Seal,
+    /// The environments that were read, by the names of their rows.
     environments: HashMap<String, Weak<Environment>>,
+    /// For the writer, the queue's state as it is on disk, and the text of its row.
+    meta: Meta,
+    meta_row: String,
+    is_deposed: bool,
 }
 
-fn parse<T: DeserializeOwned>(row: &Row, at: usize) -> Result<T> {
-    serde_json::from_str(row.texts.get(at).context("a column is missing")?).context("a record is damaged")
+/// JSON in ASCII, which a database of any encoding can hold.
+fn json(value: &impl Serialize) -> Result<String> {
+    let text = serde_json::to_string(value)?;
+    if text.is_ascii() {
+        return Ok(text);
+    }
+    let mut ascii = String::with_capacity(2 * text.len());
+    for unit in text.encode_utf16() {
+        match u8::try_from(unit) {
+            Ok(byte @ ..0x80) => ascii.push(byte.into()),
+            _ => write!(ascii, "\\u{unit:04x}")?,
+        }
+    }
+    Ok(ascii)
+}
+
+/// A name as a column has it, in ASCII.
+fn to_column(name: &str) -> Result<String> {
+    Ok(if name.is_ascii() { name.into() } else { format!("{ESCAPED}{}", json(&name)?) })
+}
+
+fn from_column(text: &str) -> String {
+    text.strip_prefix(ESCAPED).and_then(|json| serde_json::from_str(json).ok()).unwrap_or_else(|| text.into())
+}
+
+/// Logs the damage of a record, which must not stop the others from being used.
+fn sound<T>(what: impl Display, read: Result<T>) -> Option<T> {
+    read.inspect_err(|error| tracing::error!(%what, %error, "a record of the queue's database is damaged"))
+        .ok()
+}
+
+/// Reads the first text of a row.
+fn parse<T: DeserializeOwned>(what: impl Display, row: &Row) -> Option<T> {
+    sound(what, serde_json::from_str(row.texts.first().map_or("", String::as_str)).map_err(Into::into))
 }
 
 fn number(number: u64) -> sql::Value<'static> {
@@ -105,183 +107,101 @@ fn number(number: u64) -> sql::Value<'static> {
 
 impl Store {
     /// Connects, to read.
-    pub fn open(location: &Location) -> Result<Store> {
-        Ok(Store { sql: Sql::open(location)?, environments: HashMap::new() })
+    pub fn open(database: &Database) -> Result<Store> {
+        Ok(Store {
+            sql: Sql::open(&database.location)?,
+            seal: database.seal.clone(),
+            environments: HashMap::new(),
+            meta: Meta::default(),
+            meta_row: String::new(),
+            is_deposed: false,
+        })
     }
 
-    /// Becomes the only writer, and begins an epoch. `None`: another server is that.
-    pub fn lead(&mut self) -> Result<Option<Meta>> {
-        if !self.sql.lead()? {
-            return Ok(None);
-        }
-        self.sql.run(include_str!("schema.sql"))?;
-        let found = self.sql.query("SELECT body FROM meta WHERE name = 'queue'", &[])?;
-        let meta =
-            found.first().map_or(Ok(Meta { format: FORMAT, ..Meta::default() }), |row| parse(row, 0))?;
-        ensure!(
-            meta.format <= FORMAT,
-            "the database has format {}, and this version knows {FORMAT}",
-            meta.format
-        );
-        let is_outdated = meta.format < 3;
-        let meta = Meta { format: FORMAT, epoch: meta.epoch + 1, ..meta };
-        self.in_transaction(|store| {
-            if is_outdated {
-                store.sql.run(TO_FORMAT_3)?;
+    /// The queue's state, and the text of its row. If that is missing or damaged, the nodes' marks make up for it.
+    fn read_meta(&mut self) -> Result<(Meta, String)> {
+        let row = self.sql.query("SELECT body FROM meta WHERE name = 'queue'", &[])?.pop();
+        let meta = row.as_ref().and_then(|row| parse("the queue", row));
+        Ok((
+            meta.unwrap_or(Meta { format: FORMAT, ..Meta::default() }),
+            row.map(|mut row| row.texts.swap_remove(0)).unwrap_or_default(),
+        ))
+    }
+
+    /// Becomes the writer, and begins an epoch. No earlier writer can commit after that. `may_be_unsealed`: it is credible that the
+    /// database has a format without signatures.
+    pub fn lead(&mut self, may_be_unsealed: bool, now_ms: u64) -> Result<Meta> {
+        let mut was_unsealed = false;
+        (self.meta, self.meta_row) = self.transaction(|store| {
+            store.sql.run(include_str!("schema.sql"))?;
+            // This waits for a commit of the last writer that is under way.
+            store.sql.run("INSERT INTO meta VALUES ('queue', '{\"format\":4}') ON CONFLICT (name) DO UPDATE SET body = meta.body")?;
+            let (mut meta, _) = store.read_meta()?;
+            ensure!(meta.format <= FORMAT, "the database has format {}, and this version knows {FORMAT}", meta.format);
+            was_unsealed = meta.format < FORMAT;
+            ensure!(
+                may_be_unsealed || !was_unsealed,
+                "the database has gone back to a format without signatures, so its jobs may be forged. If you have put an old \
+                 dump back, remove `launcher/mark.json` from this node's state folder"
+            );
+            if was_unsealed {
+                store.upgrade(meta.format)?;
+                meta.sealed_ms = now_ms;
             }
-            store.write(&Batch { meta: Some(meta.clone()), ..Batch::default() })
+            let highest = "SELECT COALESCE(MAX(id), 0) FROM jobs UNION ALL SELECT COALESCE(MAX(number), 0) FROM tasks";
+            for row in store.sql.query(highest, &[])? {
+                meta.numbers_below = meta.numbers_below.max(row.numbers.first().map_or(0, |used| *used as u64 + 1));
+            }
+            let meta = Meta { format: FORMAT, epoch: meta.epoch + 1, ..meta };
+            let row = json(&meta)?;
+            store.sql.query("UPDATE meta SET body = $1 WHERE name = 'queue'", &[Text(&row)])?;
+            Ok((meta, row))
         })?;
-        Ok(Some(meta))
+        if was_unsealed && let Err(error) = self.sql.wipe_deleted() {
+            tracing::warn!(%error, "the database's files may keep variables in clear until it is vacuumed");
+        }
+        Ok(self.meta.clone())
     }
 
-    /// See [`Sql::outlives_errors`].
-    pub fn outlives_errors(&self) -> bool {
-        self.sql.outlives_errors()
+    /// Whether this may no longer be the only writer, or cannot tell whether its last commit has happened.
+    pub fn is_lost(&self) -> bool {
+        self.is_deposed || self.sql.is_broken()
     }
 
-    /// Writes all of a batch, or nothing.
-    pub fn commit(&mut self, batch: &Batch) -> Result<()> {
-        self.in_transaction(|store| store.write(batch))
+    /// Whether the database answers.
+    pub fn answers(&mut self) -> bool {
+        self.sql.query("SELECT name FROM meta WHERE name = ''", &[]).is_ok()
     }
 
-    fn in_transaction(&mut self, change: impl FnOnce(&mut Store) -> Result<()>) -> Result<()> {
-        self.sql.run("BEGIN")?;
-        let committed = change(self).and_then(|()| self.sql.run("COMMIT"));
+    fn transaction<T>(&mut self, change: impl FnOnce(&mut Store) -> Result<T>) -> Result<T> {
+        let committed = self
+            .sql
+            .begin()
+            .and_then(|()| change(self))
+            .and_then(|result| self.sql.run("COMMIT").map(|()| result));
         // Some errors have ended the transaction already.
         committed.inspect_err(|_| drop(self.sql.run("ROLLBACK")))
     }
 
-    fn write(&mut self, batch: &Batch) -> Result<()> {
-        let sql = &mut self.sql;
-        if let Some(meta) = &batch.meta {
-            let statement =
-                "INSERT INTO meta VALUES ('queue', $1) ON CONFLICT (name) DO UPDATE SET body = excluded.body";
-            sql.query(statement, &[Text(&serde_json::to_string(meta)?)])?;
-        }
-        for (job, program) in &batch.submitted {
-            let Environment { hash, variables } = &*program.environment;
-            if sql.query("SELECT hash FROM environments WHERE hash = $1", &[Text(hash)])?.is_empty() {
-                sql.query(
-                    "INSERT INTO environments VALUES ($1, $2)",
-                    &[Text(hash), Text(&serde_json::to_string(variables)?)],
-                )?;
-            }
-            let body = serde_json::to_string(&program.launch)?;
-            sql.query(
-                "INSERT INTO launches VALUES ($1, $2, $3)",
-                &[number(job.id), Text(hash), Text(&body)],
-            )?;
-        }
-        for job in batch.submitted.iter().map(|(job, _)| job).chain(batch.jobs.values()) {
-            let statement = "INSERT INTO jobs VALUES ($1, $2, $3, $4) \
-                             ON CONFLICT (id) DO UPDATE SET ended_ms = excluded.ended_ms, record = excluded.record";
-            let (ended, record) = (job.ended_ms.map_or(Number(NEVER), number), serde_json::to_string(job)?);
-            sql.query(statement, &[number(job.id), Number(job.owner.uid.into()), ended, Text(&record)])?;
-        }
-        for (&(job, index), task) in &batch.tasks {
-            let (job, index) = (number(job), Number(index.into()));
-            let Some(task) = task else {
-                sql.query("DELETE FROM tasks WHERE job = $1 AND idx = $2", &[job, index])?;
-                continue;
-            };
-            let statement = "INSERT INTO tasks VALUES ($1, $2, $3, $4, $5) ON CONFLICT (job, idx) \
-                             DO UPDATE SET number = excluded.number, ended_ms = excluded.ended_ms, record = excluded.record";
-            let (ended, record) = (task.ended_ms.map_or(Number(NEVER), number), serde_json::to_string(task)?);
-            sql.query(statement, &[job, index, number(task.number), ended, Text(&record)])?;
-        }
-        for (name, service) in &batch.services {
-            sql.query("DELETE FROM services WHERE name = $1", &[Text(name)])?;
-            if let Some(service) = service {
-                sql.query(
-                    "INSERT INTO services VALUES ($1, $2)",
-                    &[Text(name), Text(&serde_json::to_string(service)?)],
-                )?;
-            }
-        }
-        for (hour_ms, uid, sum) in &batch.usage {
-            let statement = "INSERT INTO usage VALUES ($1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11) \
-                ON CONFLICT (hour_ms, uid, user_name, account) DO UPDATE SET tasks = usage.tasks + excluded.tasks, \
-                reserved_cpu_ms = usage.reserved_cpu_ms + excluded.reserved_cpu_ms, cpu_ms = usage.cpu_ms + excluded.cpu_ms, \
-                peak_bytes = CASE WHEN usage.peak_bytes > excluded.peak_bytes THEN usage.peak_bytes ELSE excluded.peak_bytes END, \
-                reserved_gpu_ms = usage.reserved_gpu_ms + excluded.reserved_gpu_ms, gpu_busy_ms = usage.gpu_busy_ms + excluded.gpu_busy_ms, \
-                gpu_peak_bytes = CASE WHEN usage.gpu_peak_bytes > excluded.gpu_peak_bytes THEN usage.gpu_peak_bytes \
-                ELSE excluded.gpu_peak_bytes END";
-            let who = [
-                number(*hour_ms),
-                Number((*uid).into()),
-                Text(&sum.user),
-                Text(sum.account.as_deref().unwrap_or("")),
-            ];
-            let of_cpus = [sum.tasks, sum.reserved_cpu_ms, sum.cpu_ms, sum.peak_bytes].map(number);
-            let of_gpus = [sum.reserved_gpu_ms, sum.gpu_use.busy_ms, sum.gpu_use.peak_bytes].map(number);
-            sql.query(statement, &[&who[..], &of_cpus, &of_gpus].concat())?;
-        }
-        Ok(())
-    }
-
-    /// The numbers of the jobs that have not ended.
-    pub fn unfinished(&mut self) -> Result<Vec<u64>> {
-        let rows = self.sql.query("SELECT id FROM jobs WHERE ended_ms = $1", &[Number(NEVER)])?;
-        Ok(rows.iter().map(|row| row.numbers[0] as u64).collect())
-    }
-
-    pub fn services(&mut self) -> Result<Vec<ServiceRecord>> {
-        self.sql.query("SELECT record FROM services", &[])?.iter().map(|row| parse(row, 0)).collect()
-    }
-
-    /// The job of a number, and the index if the number is that of a task of its array.
-    pub fn resolve(&mut self, wanted: u64) -> Result<(u64, Option<u32>)> {
-        let rows = self
-            .sql
-            .query("SELECT job, idx FROM tasks WHERE number = $1 AND job <> $1", &[number(wanted)])?;
-        Ok(rows.first().map_or((wanted, None), |row| (row.numbers[0] as u64, Some(row.numbers[1] as u32))))
-    }
-
-    /// Reads a job.
-    pub fn job(&mut self, id: u64) -> Result<Option<Stored>> {
-        let statement = "SELECT record, body, environment FROM jobs JOIN launches ON job = id WHERE id = $1";
-        let Some(row) = self.sql.query(statement, &[number(id)])?.pop() else { return Ok(None) };
-        let program = Program { launch: parse(&row, 1)?, environment: self.environment(&row.texts[2])? };
-        let mut tasks = Vec::new();
-        self.each_task(id, 0, |index, task| {
-            tasks.push((index, task));
-            Ok(())
-        })?;
-        Ok(Some(Stored { record: parse(&row, 0)?, program: Arc::new(program), tasks }))
-    }
-
-    fn environment(&mut self, hash: &str) -> Result<Arc<Environment>> {
-        if let Some(known) = self.environments.get(hash).and_then(Weak::upgrade) {
-            return Ok(known);
-        }
-        let row = self.sql.query("SELECT body FROM environments WHERE hash = $1", &[Text(hash)])?.pop();
-        let found =
-            Arc::new(Environment { hash: hash.into(), variables: parse(&row.unwrap_or_default(), 0)? });
-        self.environments.insert(hash.into(), Arc::downgrade(&found));
-        Ok(found)
-    }
-
-    /// Reads the tasks of a job that have not ended before a time, a page at a time.
-    fn each_task(
+    /// Makes a change, and gives the queue a new state if there is one. It fails if the state is not the one that this writer has left.
+    fn in_transaction<T>(
         &mut self,
-        job: u64,
-        since_ms: u64,
-        mut each: impl FnMut(u32, TaskRecord) -> Result<()>,
-    ) -> Result<()> {
-        const PAGE: usize = 4096;
-        let mut after = -1;
-        loop {
-            let statement = "SELECT idx, record FROM tasks WHERE job = $1 AND idx > $2 AND ended_ms >= $3 ORDER BY idx LIMIT $4";
-            let rows = self
-                .sql
-                .query(statement, &[number(job), Number(after), number(since_ms), Number(PAGE as i64)])?;
-            for row in &rows {
-                after = row.numbers[0];
-                each(after as u32, parse(row, 0)?)?;
+        meta: Option<&Meta>,
+        change: impl FnOnce(&mut Store) -> Result<T>,
+    ) -> Result<T> {
+        let row = meta.map_or_else(|| Ok(self.meta_row.clone()), json)?;
+        let result = self.transaction(|store| {
+            let statement = "UPDATE meta SET body = $1 WHERE name = 'queue' AND body = $2 RETURNING name";
+            if store.sql.query(statement, &[Text(&row), Text(&store.meta_row)])?.is_empty() {
+                store.is_deposed = true;
+                bail!("another server has taken the database, or it was replaced");
             }
-            if rows.len() < PAGE {
-                return Ok(());
-            }
+            change(store)
+        })?;
+        if let Some(meta) = meta {
+            self.meta.clone_from(meta);
+            self.meta_row = row;
         }
+        Ok(result)
     }
 }

@@ -20,6 +20,19 @@ pub struct Meta {
     pub numbers_below: u64,
     /// The nodes that may run tasks.
     pub nodes: BTreeSet<String>,
+    /// Rises with each commit that changes jobs or tasks. The nodes remember it, which shows a database that has gone back in time.
+    pub changes: u64,
+    /// The changes that it has lost most recently.
+    pub gap: Option<Gap>,
+    /// When it has got format 4. No variables expire sooner after that than after the end of their job.
+    pub sealed_ms: u64,
+}
+
+/// The database lacks the [changes](Meta::changes) after the first of these, up to the second.
+#[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
+pub struct Gap {
+    pub after: u64,
+    pub until: u64,
 }
 
 /// A job, without its script and its environment.
@@ -45,6 +58,15 @@ pub struct JobRecord {
     pub cancelled: Vec<Cancelled>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub copy: Option<CopyOf>,
+    /// The database had lost it, and this record was made from what a launcher knew.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_recovered: bool,
+    /// See [`queue_api::Reason::MayHaveRun`].
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub may_have_run: bool,
+    /// See [`queue_api::Reason::Damaged`].
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_damaged: bool,
 }
 
 /// The place of a job in a service.
@@ -106,6 +128,14 @@ pub struct Environment {
     pub variables: Vec<Text>,
 }
 
+impl Environment {
+    pub fn new(variables: Vec<Text>) -> Environment {
+        let mut hasher = blake3::Hasher::new();
+        variables.iter().for_each(|variable| _ = hasher.update(&variable.0).update(&[0]));
+        Environment { hash: hasher.finalize().to_hex().to_string(), variables }
+    }
+}
+
 /// A task that has been started. See [`Entry`] for most fields.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
@@ -153,6 +183,12 @@ pub struct TaskRecord {
     /// It starts again when its run has ended.
     pub is_requeued: bool,
     pub is_saved: bool,
+    /// Its last run was given up because its node was silent. If the node returns with it before the next start, that run counts.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_presumed_lost: bool,
+    /// See [`queue_api::Reason::Error`].
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_in_error: bool,
     pub note: Option<String>,
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub steps: Vec<StepEntry>,
@@ -207,6 +243,7 @@ impl JobRecord {
             submitted_ms: self.submitted_ms,
             restarts: self.reruns,
             is_allocation: self.is_allocation,
+            no_requeue: spec.no_requeue,
             ..Entry::default()
         }
     }

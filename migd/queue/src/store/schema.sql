@@ -1,5 +1,6 @@
--- Format 3 of the queue's database, for SQLite and PostgreSQL alike. Times are Unix time in ms.
--- `ended_ms` is the largest BIGINT while something has not ended. Each `record` and `body` is JSON.
+-- Format 4 of the queue's database, for SQLite and PostgreSQL alike. Times are Unix time in ms.
+-- `ended_ms` is the largest BIGINT while something has not ended. Each `record` and `body` is JSON in ASCII.
+-- From format 4 on, those of `jobs` are signed, and those of `launches`, `environments` and `services` are encrypted (`seal.rs`).
 CREATE TABLE IF NOT EXISTS meta (name TEXT PRIMARY KEY, body TEXT NOT NULL);
 
 CREATE TABLE IF NOT EXISTS jobs (id BIGINT PRIMARY KEY, uid BIGINT NOT NULL, ended_ms BIGINT NOT NULL, record TEXT NOT NULL);

@@ -1,14 +1,13 @@
 //! SQLite and PostgreSQL behind one interface. Statements number their parameters `$1`, `$2`, … in the order of their first use.
 
-use anyhow::{Context, Result};
-use postgres::types::{ToSql, Type};
+use super::postgres;
+use anyhow::Result;
 use rusqlite::types::{Assign, ValueRef};
-use std::collections::HashMap;
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::PathBuf;
 
 /// Where the database is.
-#[derive(Debug, Clone)]
+#[derive(Clone)]
 pub enum Location {
     File(PathBuf),
     Postgres(String),
@@ -31,7 +30,7 @@ pub struct Row {
 /// A connection.
 pub enum Sql {
     Sqlite(rusqlite::Connection),
-    Postgres(Box<postgres::Client>, HashMap<String, postgres::Statement>),
+    Postgres(Box<postgres::Connection>),
 }
 
 impl rusqlite::ToSql for Value<'_> {
@@ -56,34 +55,37 @@ impl Sql {
                 connection.execute_batch("PRAGMA journal_mode = WAL; PRAGMA synchronous = FULL")?;
                 Ok(Sql::Sqlite(connection))
             }
-            Location::Postgres(url) => {
-                let mut config: postgres::Config = url.parse().context("the setting `queue.database`")?;
-                let limit = std::time::Duration::from_secs(10);
-                let client = config
-                    .connect_timeout(limit)
-                    .tcp_user_timeout(limit)
-                    .keepalives_idle(limit)
-                    .connect(postgres::NoTls)?;
-                Ok(Sql::Postgres(Box::new(client), HashMap::new()))
-            }
+            Location::Postgres(url) => Ok(Sql::Postgres(Box::new(postgres::Connection::open(url)?))),
         }
     }
 
-    /// Becomes the only writer, for as long as the connection is used every few seconds. Returns whether that has worked.
-    pub fn lead(&mut self) -> Result<bool> {
-        let Sql::Postgres(client, _) = self else { return Ok(true) };
-        client.batch_execute(
-            "SET idle_session_timeout = '10s'; SET idle_in_transaction_session_timeout = '10s'",
-        )?;
-        // The key is "mosq" in ASCII.
-        Ok(client.query_one("SELECT pg_try_advisory_lock(1836020593)", &[])?.try_get(0)?)
+    /// Begins a transaction that writes.
+    pub fn begin(&mut self) -> Result<()> {
+        self.run(if let Sql::Sqlite(_) = self { "BEGIN IMMEDIATE" } else { postgres::BEGIN })
+    }
+
+    /// Begins a transaction that reads the database as it is at one moment.
+    pub fn begin_snapshot(&mut self) -> Result<()> {
+        self.run(if let Sql::Sqlite(_) = self {
+            "BEGIN"
+        } else {
+            "BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY"
+        })
+    }
+
+    /// Rewrites the files of the tables with secrets, so that they keep nothing of deleted rows.
+    pub fn wipe_deleted(&mut self) -> Result<()> {
+        self.run(match self {
+            Sql::Sqlite(_) => "VACUUM; PRAGMA wal_checkpoint(TRUNCATE)",
+            Sql::Postgres(_) => "VACUUM FULL environments, launches, services",
+        })
     }
 
     /// Runs statements without parameters.
     pub fn run(&mut self, statements: &str) -> Result<()> {
         match self {
             Sql::Sqlite(connection) => connection.execute_batch(statements)?,
-            Sql::Postgres(client, _) => client.batch_execute(statements)?,
+            Sql::Postgres(connection) => connection.run(statements)?,
         }
         Ok(())
     }
@@ -99,40 +101,22 @@ impl Sql {
                     for column in 0..columns {
                         match found.get_ref(column)? {
                             ValueRef::Integer(number) => row.numbers.push(number),
-                            other => row.texts.push(other.as_str()?.into()),
+                            // Damage shows when the record is parsed.
+                            other => row
+                                .texts
+                                .push(String::from_utf8_lossy(other.as_bytes().unwrap_or_default()).into()),
                         }
                     }
                     Ok(row)
                 });
                 rows.collect()
             }
-            Sql::Postgres(client, prepared) => {
-                if !prepared.contains_key(statement) {
-                    prepared.insert(statement.into(), client.prepare(statement)?);
-                }
-                let values = values.iter().map(|value| match value {
-                    Value::Number(number) => number as &(dyn ToSql + Sync),
-                    Value::Text(text) => text,
-                });
-                let rows = client.query(&prepared[statement], &values.collect::<Vec<_>>())?.into_iter().map(
-                    |found| {
-                        let mut row = Row::default();
-                        for (at, column) in found.columns().iter().enumerate() {
-                            match *column.type_() {
-                                Type::INT8 => row.numbers.push(found.try_get(at)?),
-                                _ => row.texts.push(found.try_get(at)?),
-                            }
-                        }
-                        Ok(row)
-                    },
-                );
-                rows.collect()
-            }
+            Sql::Postgres(connection) => connection.query(statement, values),
         }
     }
 
-    /// Whether a failed commit leaves this connection the only writer, and has surely not happened.
-    pub fn outlives_errors(&self) -> bool {
-        matches!(self, Sql::Sqlite(_))
+    /// Whether the connection can no longer be used, and its last statement may or may not have taken effect.
+    pub fn is_broken(&self) -> bool {
+        matches!(self, Sql::Postgres(connection) if connection.is_broken())
     }
 }

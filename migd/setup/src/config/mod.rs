@@ -19,6 +19,7 @@ use std::collections::BTreeMap;
 use std::fs::{self, OpenOptions};
 use std::io::{self, Write};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, ToSocketAddrs};
+use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
 /// The settings file, unless another one is named.
@@ -224,6 +225,14 @@ pub enum ConfigError {
         /// The reason.
         source: io::Error,
     },
+    /// The file has a password, and cannot be closed to others.
+    #[error("{path} has the database's password, and others can read it; `chmod 600` has failed: {source}")]
+    Open {
+        /// The file.
+        path: PathBuf,
+        /// The reason.
+        source: io::Error,
+    },
     /// A line of the file cannot be used.
     #[error("{path}, line {line}: {what}")]
     Line {
@@ -256,6 +265,22 @@ impl Settings {
             Err(source) => return Err(ConfigError::Read { path: path.into(), source }),
         };
         file::read(path, &text)
+    }
+
+    /// Closes the file from which these settings were read to all but its owner, if it has a password. Returns whether it was open.
+    pub fn close_file(&self, path: Option<&Path>) -> Result<bool, ConfigError> {
+        if !self.queue.as_ref().is_some_and(QueueSettings::has_password) {
+            return Ok(false);
+        }
+        let path = path.unwrap_or(Path::new(DEFAULT_CONFIG));
+        let close = || {
+            let mode = fs::metadata(path)?.permissions().mode();
+            if mode & 0o077 != 0 {
+                fs::set_permissions(path, fs::Permissions::from_mode(mode & 0o700))?;
+            }
+            Ok(mode & 0o077 != 0)
+        };
+        close().map_err(|source| ConfigError::Open { path: path.into(), source })
     }
 
     /// Checks that every setting given can be used.

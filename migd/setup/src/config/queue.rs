@@ -5,7 +5,7 @@ use serde::{Deserialize, Deserializer};
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-/// The table `[queue]`. Each node has its own `resources` and `node_timeout`; all else counts on the queue's node.
+/// The table `[queue]`. Each node has its own `resources`, `node_timeout` and `transfer_limit`; all else counts on the queue's node.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct QueueSettings {
@@ -19,6 +19,9 @@ pub struct QueueSettings {
     /// The time between `SIGTERM` and `SIGKILL`.
     #[serde(deserialize_with = "time")]
     pub kill_wait: Duration,
+    /// How long a request may take through a route, and how long a move or a restart waits for transfers under way.
+    #[serde(deserialize_with = "time")]
+    pub transfer_limit: Duration,
     /// This node's counted resources. Without `gpu`, all GPUs that are found count as that.
     pub resources: BTreeMap<String, u32>,
     /// As how many CPUs a GPU counts for fair share.
@@ -36,11 +39,23 @@ impl Default for QueueSettings {
             database: None,
             node_timeout: Duration::from_mins(2),
             kill_wait: Duration::from_secs(30),
+            transfer_limit: Duration::from_hours(1),
             resources: BTreeMap::new(),
             gpu_weight: 16,
             default: None,
             named: BTreeMap::new(),
         }
+    }
+}
+
+impl QueueSettings {
+    /// Whether `database` has a password: before the `@` of a URL, or as a parameter.
+    pub fn has_password(&self) -> bool {
+        let has_one = |text: &String| {
+            let login = text.split_once("://").and_then(|(_, rest)| rest.split_once('@'));
+            text.contains("password") || login.is_some_and(|(login, _)| login.contains(':'))
+        };
+        self.database.as_ref().is_some_and(has_one)
     }
 }
 

@@ -57,6 +57,17 @@ pub fn installation(file: Option<&Path>) -> Vec<DoctorCheck> {
     let read = Settings::from_file(file).and_then(Settings::resolve);
     let config = match read {
         Ok(config) => config,
+        Err(crate::config::ConfigError::Read { source, .. })
+            if source.kind() == std::io::ErrorKind::PermissionDenied =>
+        {
+            let found = format!("only root may read {}", path.display());
+            return vec![check(
+                "settings",
+                "degraded",
+                found,
+                "run this as root to check the settings and the key",
+            )];
+        }
         Err(error) => {
             let next = "correct that line: the daemon does not start with it";
             return vec![check("settings", "missing", error.to_string(), next)];

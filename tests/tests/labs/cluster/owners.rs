@@ -72,3 +72,13 @@ fn guests_are_few_and_run_behind_the_others() {
     assert_eq!(first.end().ok(), "00\n");
     assert_eq!(second.end().ok(), "00\n");
 }
+
+#[test]
+fn the_memory_of_a_memfd_that_is_not_mapped_counts_for_guest_mem() {
+    let lab = still_lab!(2);
+    lab.sh("node2", "mosctl policy set guest_mem=50M").ok();
+    let fill = "import os, time; os.write(os.memfd_create(\"table\"), bytes(80 << 20)); open(\"/srv/full\", \"w\"); time.sleep(600)";
+    let _job = lab.start_job("big", &format!("exec mosrun -J big python3 -Sc '{fill}'"));
+    lab.await_file("full");
+    lab.sh("node1", "migrate job:big node2").complains("50 MiB");
+}

@@ -160,6 +160,20 @@ fn locks_in_a_shared_folder_end_as_at_home() {
 }
 
 #[test]
+fn a_lock_lasts_as_long_as_a_mapping_keeps_its_file_open() {
+    let Some(lab) = lab() else { return };
+    lab.put("mapped_lock.py", include_str!("../../../programs/files/mapped_lock.py"));
+    let running = start(&lab, "python3 /srv/mapped_lock.py");
+    lab.until("node1", "test -e /data/own/ready");
+    move_directly(&lab, "node2");
+    lab.sh("node1", "touch /data/own/lock").ok();
+    lab.until("node1", "test -e /data/own/locked");
+    assert_eq!(lab.sh("node1", "flock -w 0.5 /data/own/table true").status, 1);
+    lab.sh("node1", "touch /data/own/unmap; flock -w 60 /data/own/table touch /data/own/end").ok();
+    running.end().ok();
+}
+
+#[test]
 fn home_hears_nothing_of_the_work_in_a_shared_folder() {
     let Some(lab) = lab() else { return };
     // The job uses no file of home's after its move.

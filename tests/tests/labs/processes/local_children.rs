@@ -173,6 +173,43 @@ fn a_child_outlives_a_job_that_is_away() {
     lab.await_gone(&["node1", "node2"], "migd shepherd");
 }
 
+#[test]
+fn a_young_child_outlives_the_killed_job_and_comes_home() {
+    let lab = still_lab!(3);
+    let worker = "until [ -e end ]; do sleep 0.1; done; ls /proc/1/fd >/dev/null; echo done >result";
+    lab.sh("node1", "mkfifo /srv/jobs/started /srv/jobs/never").ok();
+    let killer = lab.start("node1", "read _ </srv/jobs/started; kill -9 $(pgrep -of '^bash script')");
+    let running = start_away(&lab, "bash", &format!("({worker}) >/dev/null 2>&1 &\necho >started; read <never"));
+    killer.end().ok();
+    assert_eq!(running.end().stdout, "status 137\n");
+    lab.until("node1", "pgrep -f '^bash script'");
+    lab.put("jobs/end", "");
+    lab.await_text("jobs/result", "done");
+    lab.await_gone(&["node1", "node2"], "migd shepherd");
+}
+
+#[test]
+fn a_program_in_go_starts_children_away_and_goes_home_for_one_of_another_user() {
+    if !std::path::Path::new("/usr/bin/go").exists() {
+        return skips::skip_this("needs Go: run tests/setup");
+    }
+    let lab = still_lab!(3);
+    lab.put("jobs/starter.go", include_str!("../../../programs/processes/starter.go"));
+    lab.sh("node1", "cd /srv/jobs; GOCACHE=/srv/cache CGO_ENABLED=0 go build starter.go").ok();
+    let running = start_away(&lab, "sh", "./starter");
+    lab.await_file("jobs/plain");
+    expect_away(&lab);
+    lab.put("jobs/other", "");
+    assert_eq!(running.end().ok(), "0\nfork/exec /nowhere: no such file or directory\n65534\nstatus 0\n");
+}
+
+#[test]
+fn a_users_job_stays_at_home_if_the_counter_of_pids_is_read_only() {
+    let lab = still_lab!(2);
+    lab.sh("node1", "mount --bind /proc/sys /proc/sys && mount -o remount,bind,ro /proc/sys").ok();
+    lab.sh_as(&lab.user(), "node1", "mosrun --on node2 sh -c 'sleep 2 & wait'").fails(125, "ns_last_pid");
+}
+
 /// Only home may give a program its owner's rights.
 #[test]
 fn a_program_with_its_owners_rights_is_started_at_home() {

@@ -1,15 +1,12 @@
 //! The queue under the loss of daemons, nodes, links, disks and its database.
 
-use super::{cluster, play};
+use super::postgres::{NO_POSTGRES, Postgres};
+use super::{SOON, cluster, play};
 use rand::rngs::SmallRng;
 use rand::{RngExt, SeedableRng};
-use std::path::PathBuf;
-use std::process::Command;
 use std::time::Duration;
-use systest::lab::{Lab, Ran, wait_until};
+use systest::lab::{Lab, wait_until};
 use systest::setting;
-
-const SOON: &str = "queue.node_timeout=8s";
 
 #[test]
 fn jobs_do_not_notice_the_loss_of_daemons_or_of_the_queues_node() {
@@ -113,111 +110,6 @@ fn a_full_disk_refuses_and_loses_nothing() {
     let lab = cluster(&[]);
     lab.sh("node1", "mkdir /run/mos/state/queue && mount -t tmpfs -o size=4m none /run/mos/state/queue").ok();
     play(&lab, "root", "a_full_disk_refuses_and_loses_nothing");
-}
-
-/// A server of PostgreSQL's that listens only in its folder, which all nodes see.
-struct Postgres {
-    folder: tempfile::TempDir,
-    programs: PathBuf,
-}
-
-impl Postgres {
-    fn start() -> Option<Postgres> {
-        let versions =
-            std::fs::read_dir("/usr/lib/postgresql").ok()?.flatten().map(|entry| entry.path().join("bin"));
-        let programs = versions.filter(|programs| programs.join("initdb").exists()).max()?;
-        let postgres = Postgres { folder: tempfile::tempdir_in("/var/tmp").expect("a folder"), programs };
-        Ran::of(Command::new("chown").arg("nobody").arg(postgres.folder.path())).ok();
-        postgres.run("initdb", &["--no-sync", "--auth=trust", "--username=mosq"]).ok();
-        postgres.restart();
-        Some(postgres)
-    }
-
-    fn run(&self, program: &str, arguments: &[&str]) -> Ran {
-        let mut command = Command::new("setpriv");
-        command
-            .args(["--reuid=nobody", "--regid=nogroup", "--clear-groups"])
-            .arg(self.programs.join(program));
-        Ran::of(command.args(["-D", "data"]).args(arguments).current_dir(self.folder.path()))
-    }
-
-    /// Ends it as a crash would, and starts it.
-    fn restart(&self) {
-        self.run("pg_ctl", &["stop", "-m", "immediate"]);
-        let options =
-            format!("-c listen_addresses= -c shared_buffers=4MB -k {}", self.folder.path().display());
-        self.run("pg_ctl", &["start", "-l", "log", "-o", &options]).ok();
-    }
-
-    fn setting(&self) -> String {
-        format!("queue.database=postgresql:///postgres?user=mosq&host={}", self.folder.path().display())
-    }
-}
-
-impl Drop for Postgres {
-    fn drop(&mut self) {
-        self.run("pg_ctl", &["stop", "-m", "immediate"]);
-    }
-}
-
-const NO_POSTGRES: &str = "needs PostgreSQL: run tests/setup";
-
-#[test]
-fn another_node_takes_the_queue_over_with_postgresql() {
-    require_labs!();
-    let Some(postgres) = Postgres::start() else { return skips::skip_this(NO_POSTGRES) };
-    let lab = cluster(&[SOON, &postgres.setting()]);
-    let server = lab.sh("node1", "mosq nodes | awk '/serves the queue/ { printf $1 }'").ok();
-    let other = if server == "node2" { "node3" } else { "node2" };
-    let as_root =
-        |situation: &str| lab.sh(other, &format!("bash /srv/situations.sh {situation} </dev/null")).ok();
-    let id = as_root(&format!("start_counter /data --on {other}"));
-    let next = lab.sh(other, &format!("cd /data; mosq submit --after ok:{} touch next", id.trim())).ok();
-    lab.verb("kill", &[&server]).ok();
-    as_root(&format!("end_counter /data {} 1", id.trim()));
-    lab.sh(other, &format!("mosq wait {} && test -e /data/next", next.trim())).ok();
-}
-
-/// `checkpoint/tests/released/make-postgres` has made the sample.
-#[test]
-fn the_postgresql_database_of_18e70974_is_served() {
-    require_labs!();
-    let Some(postgres) = Postgres::start() else { return skips::skip_this(NO_POSTGRES) };
-    let mut load = Command::new("bash");
-    load.args([
-        "-o",
-        "pipefail",
-        "-c",
-        r#"zstd -dc "$0" | "$1/psql" -v ON_ERROR_STOP=1 -U mosq -h "$2" postgres"#,
-    ]);
-    load.arg(systest::build::source().join("checkpoint/tests/released/18e70974/postgres.sql.zst"));
-    Ran::of(load.arg(&postgres.programs).arg(postgres.folder.path())).ok();
-    let lab = cluster(&[SOON, &postgres.setting()]);
-    let states = "for job in 1 2 5 6; do mosq list --json $job | python3 -S /srv/field.py state; done";
-    assert_eq!(lab.sh("node1", states).ok(), "failed\ncompleted completed completed\npending\npending\n");
-    let outputs = "mosq release 5 >&2 && mosq wait 6 >&2 && cat /data/mosq-5.out /data/mosq-6.out";
-    assert_eq!(lab.sh("node1", outputs).ok(), "kept as stored\nit has waited\n");
-    lab.until("node2", "curl -sf -m 5 localhost:8080/mosq-6.out");
-}
-
-#[test]
-fn sums_of_format_2_in_postgresql_get_the_columns_for_gpus() {
-    require_labs!();
-    let Some(postgres) = Postgres::start() else { return skips::skip_this(NO_POSTGRES) };
-    let format_2 = r#"CREATE TABLE meta (name TEXT PRIMARY KEY, body TEXT NOT NULL);
-        INSERT INTO meta VALUES ('queue', '{"format":2,"epoch":1,"numbers_below":1001,"nodes":[]}');
-        CREATE TABLE usage (
-            hour_ms BIGINT NOT NULL, uid BIGINT NOT NULL, user_name TEXT NOT NULL, account TEXT NOT NULL, tasks BIGINT NOT NULL,
-            reserved_cpu_ms BIGINT NOT NULL, cpu_ms BIGINT NOT NULL, peak_bytes BIGINT NOT NULL,
-            PRIMARY KEY (hour_ms, uid, user_name, account));
-        INSERT INTO usage VALUES (1700002800000, 0, 'root', '', 5, 11, 2, 4096)"#;
-    let mut psql = Command::new(postgres.programs.join("psql"));
-    Ran::of(psql.args(["-U", "mosq", "-d", "postgres", "-c", format_2, "-h"]).arg(postgres.folder.path()))
-        .ok();
-    let lab = cluster(&["queue.resources.gpu=1", &postgres.setting()]);
-    lab.sh("node1", "cd /data; mosq run --gres gpu:1 sleep 0.1").ok();
-    let sum = &lab.json("node1", "mosq usage --since 2020-01-01 --json")[0];
-    assert!(sum["tasks"] == 6 && sum["reserved_gpu_ms"].as_u64() >= Some(100), "{sum}");
 }
 
 /// Kills daemons, nodes and the database at random while jobs with dependencies are submitted and run. `QUEUE_JOBS` and

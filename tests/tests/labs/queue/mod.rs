@@ -1,10 +1,16 @@
 //! The batch queue as its users see it. The situations are functions of `programs/queue/situations.sh`.
 
+mod chaos;
+mod database;
 mod faults;
 mod homes;
+mod nodes;
+mod postgres;
 mod shims;
 
 use systest::lab::Lab;
+
+const SOON: &str = "queue.node_timeout=8s";
 
 /// Three nodes of two CPUs that share `/data`, with these further settings.
 fn cluster(settings: &[&str]) -> Lab {
@@ -19,6 +25,15 @@ fn cluster(settings: &[&str]) -> Lab {
     }
     lab.sh("node1", "chmod 777 /data /srv").ok();
     lab
+}
+
+/// Adds a line to the table `[queue]` of each node, and restarts the daemons.
+fn set_for_all(lab: &Lab, line: &str) {
+    for node in ["node1", "node2", "node3"] {
+        std::fs::write(lab.srv(node, "line"), format!("{line}\n")).expect("written");
+        lab.sh(node, r"sed -i '/^\[queue\]/r /srv/line' /run/mos/etc/migd.toml").ok();
+        lab.verb("restart", &["--daemon", node]).ok();
+    }
 }
 
 #[track_caller]
@@ -50,6 +65,11 @@ situations!(
     guests_end_as_others_do,
     guests_are_held_to_their_cpus,
     jobs_that_wait_for_one_node_hide_no_others,
+    outputs_behind_a_link_stay_on_their_node,
+    singletons_go_on_after_cancelled_ones,
+    statuses_99_and_100_are_those_of_grid_engine,
+    all_nodes_of_a_job_give_it_its_grace,
+    no_time_limit_is_written_as_0,
 );
 
 #[test]
@@ -84,6 +104,12 @@ fn named_queues_and_gpus() {
 fn a_drained_node_gets_no_jobs() {
     require_labs!();
     play(&cluster(&[]), "root", "a_drained_node_gets_no_jobs");
+}
+
+#[test]
+fn a_process_that_has_left_the_jobs_control_group_ends_with_the_job() {
+    require_labs!();
+    play(&cluster(&[]), "root", "escaped_processes_end");
 }
 
 #[test]

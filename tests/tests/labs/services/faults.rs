@@ -14,7 +14,7 @@ fn a_copy_goes_on_from_its_checkpoint_when_its_node_dies() {
     site.root("mosctl drain node1");
     site.sh(
         &site.lab.user(),
-        &format!("mosctl service start web -A 1s -- {APP} && mosctl route add 8080 web"),
+        &format!("mosctl service start web -A 1s --logs . -C .mos-checkpoints -- {APP} && mosctl route add 8080 web"),
     )
     .ok();
     site.root("mosctl undrain node1");
@@ -111,4 +111,58 @@ fn a_single_copy_never_runs_twice() {
     let starts = site.root("uniq beats");
     assert!(starts.lines().count() > 2, "{starts}");
     assert_eq!(starts.lines().count(), BTreeSet::from_iter(starts.lines()).len(), "{starts}");
+}
+
+#[test]
+fn the_end_of_a_cut_ends_no_copy_that_was_with_the_majority() {
+    let Some(site) = Site::new(4, &[]) else { return };
+    for node in ["node2", "node3", "node4"] {
+        site.root(&format!("mosctl service start {node} --on {node} --check none -- sh -c 'echo >>starts; exec sleep 986'"));
+    }
+    site.lab.verb("partition", &["node1"]).ok();
+    site.lab.await_up("node1", 1);
+    site.lab.verb("heal", &[]).ok();
+    site.lab.await_up("node1", 4);
+    site.root("mosq submit --wait -N 4 sleep 12");
+    assert_eq!(site.root("wc -l <starts; mosctl service list | grep -c healthy"), "3\n3\n");
+}
+
+#[test]
+fn an_only_copy_is_frozen_and_thawed_while_its_daemon_is_away() {
+    let Some(site) = Site::new(3, &["curl"]) else { return };
+    site.root(&format!("mosctl service start web --on node2 -- {APP}"));
+    let before = site.ask(&site.copies("web")[0]);
+    site.lab.sh("node2", "kill -9 $(ss -Hlntp 'sport = 7700' | grep -o 'pid=[0-9]*' | cut -d= -f2)").ok();
+    site.lab.until("node2", "ps -o stat= -C python3 | grep T");
+    site.lab.await_up("node1", 2);
+    site.lab.verb("restart", &["--daemon", "node2"]).ok();
+    assert_eq!(site.ask(&site.copies("web")[0])[2], before[2]);
+}
+
+#[test]
+fn one_node_outlasts_the_planned_switch_off_of_the_others() {
+    let Some(site) = Site::new(3, &["curl", "haproxy"]) else { return };
+    site.root(&format!("mosctl service start web -- {APP} && mosctl route add 8080 web"));
+    let before = site.ask(&site.copies("web")[0]);
+    for node in ["node2", "node1"] {
+        site.root(&format!("mosctl evacuate {node}"));
+        site.lab.verb("kill", &[node]).ok();
+    }
+    site.lab.await_up("node3", 1);
+    std::thread::sleep(std::time::Duration::from_secs(5));
+    assert!(site.lab.sh("node3", "curl -sSf -m 5 node3:8080").ok().contains(&before[2]));
+    assert!(site.lab.sh("node3", "mosctl route list").ok().contains("8080"));
+}
+
+#[test]
+fn a_copy_that_has_become_the_only_one_never_runs_twice() {
+    let Some(site) = Site::new(3, &[]) else { return };
+    site.root("mosctl service start one -n 2 --on node2,node3 -- python3 -S beat.py && mosctl service scale one 1");
+    let copy = site.copies_when("one", |all| all.len() == 1 && is_healthy(&all[0])).remove(0);
+    site.root(": >beats");
+    site.lab.verb("partition", &[text(&copy, "node")]).ok();
+    site.copies_when("one", |now| is_healthy(&now[0]) && now[0]["node"] != copy["node"]);
+    site.lab.verb("heal", &[]).ok();
+    site.lab.until(text(&copy, "node"), "! pgrep python3");
+    assert_eq!(site.root("uniq beats | wc -l"), "2\n");
 }

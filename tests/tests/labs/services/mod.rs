@@ -4,6 +4,8 @@ mod copies;
 mod faults;
 mod flows;
 mod routes;
+mod secrets;
+mod transfers;
 
 use serde_json::Value;
 use systest::lab::{Lab, Ran, wait_for};

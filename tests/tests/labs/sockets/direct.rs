@@ -160,6 +160,24 @@ fn a_killed_worker_ends_the_connection() {
 }
 
 #[test]
+fn what_a_killed_worker_has_sent_arrives_whole() {
+    let lab = still_lab!(3);
+    lab.put("jobs/last_words.py", include_str!("../../../programs/sockets/servers/last_words.py"));
+    let job = lab.start_job("pair", "cd /srv/jobs && exec mosrun -J pair /usr/bin/python3 last_words.py");
+    let pids = [("writer", "node2"), ("reader", "node3")].map(|(name, node)| {
+        let pid = lab.until("node1", &format!("grep . /srv/jobs/{name}")).trim().to_string();
+        lab.until("node1", &format!("migrate {pid} {node}"));
+        pid
+    });
+    lab.put("jobs/go", "");
+    lab.await_file("jobs/written");
+    lab.sh("node1", &format!("kill -9 {}", pids[0])).ok();
+    lab.await_gone(&["node2"], "last_words.py");
+    lab.put("jobs/read", "");
+    assert_eq!(job.end().ok(), "150000\n");
+}
+
+#[test]
 fn the_last_bytes_of_a_worker_wait_for_a_peer_that_is_cut_off() {
     let Some(talk) = Talk::start(still_lab!(3), "streams") else { return };
     ["jobs/few", "jobs/hold", "jobs/end"].into_iter().for_each(|name| talk.lab.put(name, ""));

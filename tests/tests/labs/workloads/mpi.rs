@@ -64,8 +64,9 @@ fn finish(lab: &Lab, job: Running) {
     assert_eq!(lab.read("jobs/said"), "right\n");
 }
 
-fn moves_whole(lab: &Lab, library: &str) {
-    let (job, ranks) = start_ring(lab, library, "env OMPI_MCA_rmaps_base_oversubscribe=1", 2);
+fn moves_whole(lab: &Lab, library: &str, variable: &str) {
+    let (job, ranks) =
+        start_ring(lab, library, &format!("env {variable} OMPI_MCA_rmaps_base_oversubscribe=1"), 2);
     for to in ["node2", "node3", "node1", "node2"] {
         lab.migrate("mpi", to);
         assert_eq!(places(lab, &ranks), [to; 2]);
@@ -75,12 +76,28 @@ fn moves_whole(lab: &Lab, library: &str) {
 
 #[test]
 fn a_job_of_open_mpi_moves_whole() {
-    moves_whole(&lab_with!("/usr/bin/mpicc.openmpi"), "openmpi");
+    moves_whole(
+        &lab_with!("/usr/bin/mpicc.openmpi"),
+        "openmpi",
+        "OMPI_MCA_btl_vader_single_copy_mechanism=none",
+    );
 }
 
 #[test]
 fn a_job_of_mpich_moves_whole() {
-    moves_whole(&lab_with!("/usr/bin/mpicc.mpich"), "mpich");
+    moves_whole(&lab_with!("/usr/bin/mpicc.mpich"), "mpich", "UCX_TLS=^cma");
+}
+
+/// Without the variables of the two tests above, a rank reads a large message from the other's memory, which needs home.
+#[test]
+fn ranks_that_read_each_others_memory_stay_right_through_moves() {
+    let lab = lab_with!("/usr/bin/mpicc.mpich");
+    for library in ["mpich", "openmpi"] {
+        lab.sh("node1", "cd /srv/jobs; rm -f end rank*").ok();
+        let (job, _) = start_ring(&lab, library, "env OMPI_MCA_rmaps_base_oversubscribe=1", 2);
+        lab.migrate_along("mpi", ["node2", "node3", "node1", "node2"]);
+        finish(&lab, job);
+    }
 }
 
 /// The messages between the ranks lie in shared memory, which has changed since the checkpoint.

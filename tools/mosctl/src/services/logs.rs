@@ -24,7 +24,7 @@ pub struct Logs {
     follow: bool,
 }
 
-fn path(service: &ServiceEntry, copy: u32) -> Option<PathBuf> {
+pub fn path(service: &ServiceEntry, copy: u32) -> Option<PathBuf> {
     let spec =
         ServiceSpec { name: service.name.clone(), logs: service.logs.clone()?, ..ServiceSpec::default() };
     Some(spec.log(copy).path().into())

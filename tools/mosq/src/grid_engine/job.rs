@@ -225,7 +225,11 @@ pub fn fits(pattern: &str, name: &str) -> bool {
 
 /// The jobs that have not ended and have this number, or are the caller's and have such a name.
 pub fn jobs_named(client: &mut Client, word: &str) -> Result<Vec<u64>, ApiError> {
-    let (number, mut filter) = (word.parse().ok(), Filter::default());
+    jobs_among(client, word, Filter::default())
+}
+
+fn jobs_among(client: &mut Client, word: &str, mut filter: Filter) -> Result<Vec<u64>, ApiError> {
+    let number = word.parse().ok();
     match number {
         Some(job) => filter.targets.push(server::whole(job)),
         None => filter.uids.push(nix::unistd::getuid().as_raw()),
@@ -238,13 +242,25 @@ pub fn jobs_named(client: &mut Client, word: &str) -> Result<Vec<u64>, ApiError>
     Ok(jobs)
 }
 
-/// The dependencies that the options name. A job that is not in the queue holds nothing back.
+/// The dependencies that the options name. A job that has ended holds nothing back, but for the failed tasks of an array: that
+/// of this number, or the last one of this name within a day.
 pub fn dependencies(line: &Line, client: &mut Client) -> Result<Vec<Dependency>, ApiError> {
     let mut all = Vec::new();
     for (option, condition) in [("hold_jid", Condition::Any), ("hold_jid_ad", Condition::SameIndexOk)] {
         for word in line.words(option) {
-            let jobs = jobs_named(client, &word)?.into_iter();
-            all.extend(jobs.map(|job| Dependency { condition, on: TaskId { job, index: None } }));
+            let mut jobs = jobs_named(client, &word)?;
+            if jobs.is_empty() && condition == Condition::SameIndexOk {
+                let since_ms = word.parse::<u64>().map_or(clock::now_ms().saturating_sub(86_400_000), |_| 0);
+                jobs.extend(
+                    jobs_among(
+                        client,
+                        &word,
+                        Filter { ended_since_ms: Some(since_ms), ..Filter::default() },
+                    )?
+                    .pop(),
+                );
+            }
+            all.extend(jobs.into_iter().map(|job| Dependency { condition, on: TaskId { job, index: None } }));
         }
     }
     Ok(all)

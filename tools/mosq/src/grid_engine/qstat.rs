@@ -33,7 +33,17 @@ fn code(entry: &Entry) -> &'static str {
         (State::Running, _) if entry.restarts > 0 => "Rr",
         (State::Running, _) => "r",
         (State::Parked, _) => "s",
-        (_, Some(Reason::Held | Reason::HeldByRoot | Reason::Dependency | Reason::DependencyNever)) => "hqw",
+        (_, Some(Reason::Error | Reason::Damaged)) => "Eqw",
+        (
+            _,
+            Some(
+                Reason::Held
+                | Reason::HeldByRoot
+                | Reason::MayHaveRun
+                | Reason::Dependency
+                | Reason::DependencyNever,
+            ),
+        ) => "hqw",
         _ => "qw",
     }
 }

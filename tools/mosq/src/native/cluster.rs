@@ -78,6 +78,7 @@ pub fn nodes(common: &Common) -> Ending {
         let counted = node.counted.iter().map(|(name, (taken, all))| format!("{name} {taken}/{all}"));
         let state = match (node.is_up, node.is_draining) {
             (false, _) => "down",
+            (true, true) if node.trouble.is_some() => "closed",
             (true, true) => "draining",
             (true, false) => "up",
         };
@@ -97,6 +98,11 @@ pub fn nodes(common: &Common) -> Ending {
         "{queues}\n{}",
         output::table(&headings, &Vec::from_iter(overview.nodes.iter().map(node)))
     ));
+    for node in overview.nodes.iter().filter(|node| node.is_up) {
+        node.trouble
+            .iter()
+            .for_each(|why| output::line(&format!("{} is closed: {}", node.name, output::clean(why))));
+    }
     output::raw(&super::gpus::table(&overview.nodes, |_| true));
     Ok(0)
 }

@@ -1,6 +1,7 @@
 //! The verbs of `mosq`.
 
 mod act;
+mod backup;
 mod cluster;
 mod gpus;
 mod list;
@@ -95,6 +96,20 @@ enum Verb {
     Usage(cluster::Usage),
     /// The queues, and what is reserved on each node
     Nodes,
+    /// Write the queue's jobs, services, routes and accounts to a file (root only)
+    ///
+    /// The queue goes on meanwhile. The file has all users' commands and variables, and only root can read it.
+    Backup {
+        #[arg(value_name = "FILE")]
+        file: PathBuf,
+    },
+    /// Add what a backup has and the queue lacks (root only)
+    ///
+    /// What has happened since the backup stays true, and running jobs go on. This is also the way from SQLite to PostgreSQL.
+    Restore {
+        #[arg(value_name = "FILE")]
+        file: PathBuf,
+    },
     /// Make sbatch, qsub and their kin in a folder, as links to this program
     Shims {
         #[arg(value_name = "DIR")]
@@ -133,6 +148,8 @@ pub fn run(Args { verb, common }: Args) -> Ending {
         Verb::Resume { time, jobs } => act::on(common, Action::Resume(time), &jobs.targets),
         Verb::Usage(usage) => usage.run(common),
         Verb::Nodes => cluster::nodes(common),
+        Verb::Backup { file } => backup::write(common, &file),
+        Verb::Restore { file } => backup::restore(common, &file),
         Verb::Shims { folder } => {
             let names = shims::link(&folder)?;
             match common.json {

@@ -137,14 +137,18 @@ pub fn why(common: &Common, target: &Target) -> Ending {
         let (entry, tasks) = (alike[0], Target { job: alike[0].job, indices });
         output::line(&format!("job {tasks} {course}"));
         let next = match (entry.state, entry.reason) {
-            (State::Pending, Some(Reason::Held)) => {
+            (State::Pending, Some(Reason::Damaged)) => Some(format!(
+                "root can repair it with `mosq restore`, and `mosq cancel {}` ends it",
+                entry.job
+            )),
+            (State::Pending, Some(Reason::Held | Reason::MayHaveRun | Reason::Error)) => {
                 Some(format!("`mosq release {}` lets it start", entry.job))
             }
             (State::Pending, Some(Reason::DependencyNever)) => Some(format!(
                 "`mosq update {0} --after ''` lets it start, and `mosq cancel {0}` ends it",
                 entry.job
             )),
-            (State::Timeout, _) if entry.is_saved => {
+            (State::Timeout | State::OutOfMemory, _) if entry.is_saved => {
                 Some(format!("`mosq resume {} -t TIME` goes on", entry.job))
             }
             (State::Failed, _) if entry.is_saved => {

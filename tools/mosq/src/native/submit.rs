@@ -33,7 +33,7 @@ pub struct Changeable {
     /// Memory for each CPU
     #[arg(long, value_name = "SIZE", value_parser = quantity::size, conflicts_with = "memory")]
     memory_per_cpu: Option<u64>,
-    /// The time limit: 90s, 2h, 1:30:00
+    /// The time limit: 90s, 2h, 1:30:00; 0 for none
     #[arg(short, long, value_parser = values::seconds)]
     pub time: Option<u64>,
     /// The named queue
@@ -131,6 +131,7 @@ impl Needs {
         put(&mut needs.nodes, given.nodes);
         put(&mut needs.ranks_per_node, self.ranks_per_node);
         put(&mut needs.time_secs, given.time);
+        needs.time_secs.take_if(|secs| *secs == 0);
         put(&mut spec.queue, given.queue);
         put(&mut spec.account, given.account);
         put(&mut spec.comment, given.comment);

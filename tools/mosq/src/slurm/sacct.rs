@@ -52,6 +52,9 @@ const USUAL: &str = "JobID,JobName,Partition,Account,AllocCPUS,State,ExitCode";
 const LONG: &str =
     "JobID,JobIDRaw,JobName,Partition,MaxRSS,AveCPU,NTasks,AllocCPUS,Elapsed,State,ExitCode,ReqMem,AllocTRES";
 
+/// The bytes of lines that are collected before they are printed.
+const PRINTED_AT_ONCE: usize = 64 << 10;
+
 /// What a line tells of.
 #[derive(Clone, Copy)]
 enum Subject<'a> {
@@ -392,8 +395,9 @@ impl Layout {
     }
 }
 
-fn entries(line: &Line, with_steps: bool) -> Result<Vec<Entry>, Stop> {
-    let Some(mut filter) = terms::filter(line)? else { return Ok(Vec::new()) };
+/// Hands the chosen entries over as they arrive, as there may be millions.
+fn each_entry(line: &Line, with_steps: bool, mut take: impl FnMut(&Entry)) -> Result<(), Stop> {
+    let Some(mut filter) = terms::filter(line)? else { return Ok(()) };
     let (me, is_by_number) = (nix::unistd::getuid(), !filter.targets.is_empty());
     if filter.uids.is_empty() && !is_by_number && !me.is_root() && !line.has("allusers") {
         filter.uids.push(me.as_raw());
@@ -403,13 +407,18 @@ fn entries(line: &Line, with_steps: bool) -> Result<Vec<Entry>, Stop> {
     filter.ended_since_ms = Some(line.read("starttime", clock::moment)?.unwrap_or(usual_start));
     // The whole of the last second counts.
     filter.submitted_before_ms = line.read("endtime", clock::moment)?.map(|ms| ms + 1000);
-    let (mut entries, nodes) = (server::list(&mut server::connect()?, filter)?, terms::nodes(line)?);
+    let (nodes, is_one_by_one) = (terms::nodes(line)?, line.has("array"));
     // Slurm chooses by the time since which a job could have started.
     let has_all = is_by_number || line.has("states");
-    entries.retain(|it| {
-        terms::is_on(it, &nodes) && (has_all || it.started_ms.is_some() || terms::is_eligible(it))
-    });
-    Ok(if line.has("array") { server::one_by_one(entries).collect() } else { entries })
+    Ok(server::connect()?.list_in_parts(filter, |mut entries| {
+        entries.retain(|it| {
+            terms::is_on(it, &nodes) && (has_all || it.started_ms.is_some() || terms::is_eligible(it))
+        });
+        match is_one_by_one {
+            true => server::one_by_one(entries).for_each(|entry| take(&entry)),
+            false => entries.iter().for_each(&mut take),
+        }
+    })?)
 }
 
 pub fn main(line: Line) -> Ending {
@@ -437,11 +446,14 @@ pub fn main(line: Line) -> Ending {
         named.clear();
     }
     let needs_steps = has_steps || layout.fields.iter().any(|field| field.0 == "DerivedExitCode");
-    for entry in &entries(&line, needs_steps)? {
+    each_entry(&line, needs_steps, |entry| {
         for row in rows(entry, unit).filter(|row| (has_steps || row.is_task()) && row.is_among(&named)) {
             layout.row(&mut out, |field, _| field.2(&row));
         }
-    }
+        if out.len() > PRINTED_AT_ONCE {
+            output::raw(&std::mem::take(&mut out));
+        }
+    })?;
     output::raw(&out);
     Ok(0)
 }

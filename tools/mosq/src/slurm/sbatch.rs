@@ -73,9 +73,6 @@ pub fn main(mut line: Line) -> Ending {
 
     let mut client = server::connect()?;
     draft.spec.may_be_too_wide = !line.has("test-only");
-    if !draft.spec.after.is_empty() && draft.check(&mut client).is_err() {
-        leave_out_unknown_jobs(&mut client, &mut draft);
-    }
     if line.has("test-only") {
         let entry = draft.forecast(&mut client).map_err(|error| rejected(&mut client, &draft, error))?;
         let (time, nodes) =
@@ -97,22 +94,6 @@ pub fn main(mut line: Line) -> Ending {
     }
     let ended = client.wait(&server::whole(job))?;
     Ok(if matches!(ended.exit, Some(Exit::Signal(_))) { 1 } else { server::status_of(&ended) })
-}
-
-/// Slurm does not let a job wait for a number that it does not know.
-fn leave_out_unknown_jobs(client: &mut Client, draft: &mut Draft) {
-    draft.spec.after.retain(|one| {
-        let is_unknown = one.condition != queue_api::Condition::Singleton
-            && server::show(client, &server::whole(one.on.job))
-                .is_err_and(|error| error.kind == ErrorKind::Usage);
-        if is_unknown {
-            tell(format!(
-                "sbatch: warning: there is no job {}, so this one does not wait for it",
-                one.on.job
-            ));
-        }
-        !is_unknown
-    });
 }
 
 /// The queue's reason, and then the line by which scripts tell one kind of failure from another.

@@ -112,6 +112,7 @@ const FIELDS: &[Field<Source>] = &[
     Field(' ', "GresUsed", "GRES_USED", |it| terms::devices(it.node(), true)),
     Field('E', "Reason", "REASON", |it| match it.node() {
         NodeEntry { is_up: false, .. } => "Not responding".into(),
+        NodeEntry { trouble: Some(why), .. } => output::clean(why),
         NodeEntry { is_draining: true, .. } => "drained".into(),
         _ => "none".into(),
     }),

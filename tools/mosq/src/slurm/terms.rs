@@ -83,8 +83,8 @@ pub fn reason(entry: &Entry) -> &'static str {
         (_, Some(Reason::Priority)) => "Priority",
         (_, Some(Reason::Dependency)) => "Dependency",
         (_, Some(Reason::DependencyNever)) => "DependencyNeverSatisfied",
-        (_, Some(Reason::Held)) => "JobHeldUser",
-        (_, Some(Reason::HeldByRoot)) => "JobHeldAdmin",
+        (_, Some(Reason::Held | Reason::MayHaveRun | Reason::Error)) => "JobHeldUser",
+        (_, Some(Reason::HeldByRoot | Reason::Damaged)) => "JobHeldAdmin",
         (_, Some(Reason::BeginTime)) => "BeginTime",
         (_, Some(Reason::ArrayLimit)) => "JobArrayTaskLimit",
         (_, Some(Reason::Limit)) => "QOSResourceLimit",
@@ -94,7 +94,10 @@ pub fn reason(entry: &Entry) -> &'static str {
 }
 
 pub fn is_held(entry: &Entry) -> bool {
-    matches!(entry.reason, Some(Reason::Held | Reason::HeldByRoot))
+    matches!(
+        entry.reason,
+        Some(Reason::Held | Reason::HeldByRoot | Reason::MayHaveRun | Reason::Damaged | Reason::Error)
+    )
 }
 
 /// Whether a task would start, or would have started, if there were room.

@@ -55,7 +55,7 @@ fn follow(mut client: Client, socket: Option<&Path>, job: u64, told: &Mutex<Told
 }
 
 fn reclaim(socket: Option<&Path>, job: u64, told: &Mutex<Told>) -> Option<Client> {
-    let mut client = Client::connect(socket).ok()?;
+    let mut client = Client::reconnect(socket).ok()?;
     let mut told = told.lock();
     client.send(&Request::Reclaim(server::whole(job))).ok()?;
     // The server may have written none of this down.

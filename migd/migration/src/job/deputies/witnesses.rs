@@ -58,6 +58,16 @@ impl Witnesses {
         Some(witness)
     }
 
+    /// Takes any witness that can make processes out of its group's service.
+    pub fn take_living(&mut self) -> Option<Deputy> {
+        self.by_group.values_mut().for_each(Witness::catch_up);
+        let is_able = |_: &i32, witness: &mut Witness| !witness.is_dead() && !witness.is_stopped();
+        let (group, witness) = self.by_group.extract_if(.., is_able).next()?;
+        self.inner_groups.remove(&group);
+        self.look_again();
+        Some(witness.into_parked())
+    }
+
     /// Gives a new deputy the signals that its group had got before the deputy was there.
     pub fn welcome(&mut self, deputy: &mut Deputy) {
         let Some(witness) = process_group(deputy.pid()).and_then(|group| self.of(group)) else { return };

@@ -142,7 +142,8 @@ fn make_ready(away: &mut Away, images: &mut [ProcessImage], shared: &BTreeSet<u6
     let deadline = Instant::now() + END_LIMIT;
     while let Some(taken) = images.iter().map(|image| image.pid).find(is_taken) {
         if Instant::now() > deadline {
-            bail!("another process has its PID {taken}");
+            let name = linux::proc::text(taken, "comm").unwrap_or_default();
+            bail!("another process has its PID {taken} ({})", name.trim());
         }
         for member in &mut away.members {
             member.image.zombies.clear();

@@ -2,8 +2,10 @@
 
 use super::messages::{DeputyCall, IdentityQuestion, Question};
 use super::new_pids::NewPids;
+use crate::error::MoveError;
 use crate::job::deputies::leaders::fork_order;
 use crate::job::{HomeArgs, Job, Place, record};
+use crate::preflight::Inventories;
 use crate::resources::interface::{Answered, Asked, HomeSide};
 use anyhow::Result;
 use checkpoint::inspect::tree;
@@ -44,6 +46,20 @@ pub struct AtHome {
 }
 
 impl HomeSide for AtHome {
+    fn prepare(&mut self, job: &Job, _: &Inventories) -> Result<(), MoveError> {
+        let is_roots = || checkpoint::deputy::rights::of(job.top.pid).is_ok_and(|creds| creds.owner().0 == 0);
+        match linux::next_pid::open_counter() {
+            Err(error) if job.top.numbers.is_ours() && !is_roots() => {
+                let what = format!(
+                    "its children could not come home, as {} cannot be written: {error}",
+                    linux::next_pid::LAST
+                );
+                Err(MoveError::Blocked(vec![api::Blocker { kind: "kernel".into(), what }]))
+            }
+            _ => Ok(()),
+        }
+    }
+
     fn answer(&mut self, job: &mut Job, asked: &Asked<'_>) -> Option<Answered> {
         let reply = match asked.question.open()? {
             Question::Identity(question) => {

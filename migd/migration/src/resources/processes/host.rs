@@ -40,6 +40,7 @@ impl Handler for OnHost {
             What::OwnThread(arg) => Verdict::Now(own_thread(calls, call, rule, arg)),
             What::Settings if is_setting_native(hooks, call) => Verdict::NATIVE,
             What::Clone3 => Verdict::Now(clone3(calls, call, rule)),
+            What::Fork if !hooks.is_confined() && vfork::is_of_go(call) => ask,
             What::Fork => Verdict::Now(fork(calls, call.args[0], call.nr, rule)),
             What::Own(arg) => {
                 let wanted = call.args.get(usize::from(arg)).copied().unwrap_or(0) as i32;
@@ -90,6 +91,9 @@ impl Handler for OnHost {
             What::Relative => signal_outside(calls, call),
             What::Own(_) | What::OwnSelf => regroup(calls, call),
             What::Exec => execute(calls, call),
+            What::Fork => {
+                vfork::make_fork(call, calls.listener.as_fd()).map_or(Outcome::Again, |()| Outcome::Answered)
+            }
             _ => setting_outside(calls, call),
         }
     }

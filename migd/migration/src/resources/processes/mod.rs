@@ -3,7 +3,7 @@
 //! The tables of deputies and guests, on which all resources work, are in [`crate::job`] and [`crate::stay`].
 
 pub mod cpu_time;
-mod home;
+pub mod home;
 mod host;
 mod joined;
 mod messages;

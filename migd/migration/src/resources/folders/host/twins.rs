@@ -37,10 +37,19 @@ pub type FileId = (u64, u64);
 /// A file of which guests have twins.
 struct Watched {
     handle: FileHandle,
-    /// Home's handles of the twins, by the tags of their originals.
-    twins: BTreeMap<i32, u64>,
-    /// The file was closed since the last search for its tags.
+    /// The twins, by the tags of their originals.
+    twins: BTreeMap<i32, Twin>,
+    /// An open file of it has ended since the last search for its tags.
     was_closed: bool,
+    /// A descriptor of an original has gone since then.
+    lacks_descriptor: bool,
+}
+
+struct Twin {
+    /// Home's handle.
+    handle: u64,
+    /// A process and its descriptor of the original. Absent: the last descriptor has gone without an event, so a mapping keeps it open.
+    place: Option<(i32, i32)>,
 }
 
 /// A process whose deputy has POSIX locks on a file. They end when the process closes any descriptor of it (fcntl_locking(2)).
@@ -82,6 +91,11 @@ pub fn file_at(pid: i32, fd: i32) -> Option<FileId> {
     file_identity::of(format!("/proc/{pid}/fd/{fd}").as_ref()).ok().map(|found| (found.dev, found.ino))
 }
 
+fn maps(pid: i32, file: FileId) -> bool {
+    let vmas = proc::maps::parse(&proc::read(proc::live_tid(pid), "maps").unwrap_or_default());
+    vmas.iter().any(|vma| matches!(&vma.backing, Backing::File(mapped) if mapped.ino == file.1))
+}
+
 fn fds_of(pid: i32, file: FileId) -> BTreeSet<i32> {
     let tid = proc::live_tid(pid);
     proc::fds(tid).into_iter().filter(|fd| file_at(tid, *fd) == Some(file)).collect()
@@ -105,7 +119,7 @@ pub fn tag_of(pid: i32, fd: i32) -> io::Result<i32> {
 impl Twins {
     /// Home's handle of the twin that has this tag.
     pub fn handle(&self, file: FileId, tag: i32) -> Option<u64> {
-        self.files.get(&file)?.twins.get(&tag).copied()
+        self.files.get(&file)?.twins.get(&tag).map(|twin| twin.handle)
     }
 
     /// Whether any open file description of a file has a twin.
@@ -125,15 +139,19 @@ impl Twins {
         with_copy(pid, fd, |copy| {
             let link = format!("/proc/thread-self/fd/{}", copy.as_raw_fd());
             let found = file_identity::of(link.as_ref())?;
-            let watched =
-                Watched { handle: file_handle::of(copy.as_fd())?, twins: BTreeMap::new(), was_closed: false };
+            let watched = Watched {
+                handle: file_handle::of(copy.as_fd())?,
+                twins: BTreeMap::new(),
+                was_closed: false,
+                lacks_descriptor: false,
+            };
             let group = fd::copy_of(std::process::id() as i32, group)?;
             // A mark needs the right to read, which a server may refuse root.
             user.act(|| with_capabilities(|| linux::fanotify::mark_closes(group.as_fd(), copy.as_fd())))??;
             let twins = &mut files.entry((found.dev, found.ino)).or_insert(watched).twins;
             let tag = TAGS.clone().find(|tag| !twins.contains_key(tag)).ok_or(Errno::ENOLCK)?;
             file_owner::set_signal(copy.as_fd(), tag)?;
-            twins.insert(tag, handle);
+            twins.insert(tag, Twin { handle, place: Some((pid, fd)) });
             Ok(())
         })
     }
@@ -143,15 +161,11 @@ impl Twins {
         if !holds {
             return drop(self.holders.remove(&(pid, file)));
         }
-        let maps_file = || {
-            let vmas = proc::maps::parse(&proc::read(proc::live_tid(pid), "maps").unwrap_or_default());
-            vmas.iter().any(|vma| matches!(&vma.backing, Backing::File(mapped) if mapped.ino == file.1))
-        };
         let holder = self.holders.entry((pid, file)).or_insert_with(|| Holder {
             owner,
             locked: BTreeSet::new(),
             open: fds_of(pid, file),
-            maps_file: maps_file(),
+            maps_file: maps(pid, file),
             has_closed: false,
         });
         holder.locked.insert(fd);
@@ -173,7 +187,7 @@ impl Twins {
                 self.has_spare = true;
                 let id = (file.stat.0, file.stat.1);
                 let is_known =
-                    self.files.get(&id).is_some_and(|it| it.twins.values().any(|one| *one == handle));
+                    self.files.get(&id).is_some_and(|it| it.twins.values().any(|one| one.handle == handle));
                 if is_locked && !is_known {
                     self.add((pid, fd.fd), handle, user)
                         .context("watching a locked file of a shared folder")?;
@@ -188,6 +202,10 @@ impl Twins {
 
     /// Whether home may hold something that the guests have closed. Nobody is asked.
     pub fn has_news(&mut self) -> bool {
+        for (&id, watched) in &mut self.files {
+            let mut places = watched.twins.values().filter_map(|twin| twin.place);
+            watched.lacks_descriptor |= places.any(|(pid, fd)| file_at(proc::live_tid(pid), fd) != Some(id));
+        }
         for event in self.group.iter().flat_map(|group| events::read_all(group.as_fd())) {
             let is_it = |watched: &Watched| event.file.as_ref().is_some_and(|(_, it)| *it == watched.handle);
             for (id, watched) in self.files.iter_mut().filter(|(_, watched)| is_it(watched)) {
@@ -199,7 +217,7 @@ impl Twins {
             holder.has_closed |= holder.open.iter().any(|fd| file_at(proc::live_tid(pid), *fd) != Some(file));
         }
         self.has_spare
-            || self.files.values().any(|watched| watched.was_closed)
+            || self.files.values().any(|watched| watched.was_closed || watched.lacks_descriptor)
             || self.holders.values().any(|holder| holder.has_closed)
     }
 
@@ -231,25 +249,35 @@ impl Twins {
 
     /// The question by which home closes all other twins.
     fn needed(&self) -> Question {
-        Question::Keep(self.files.values().flat_map(|watched| watched.twins.values().copied()).collect())
+        Question::Keep(
+            self.files.values().flat_map(|watched| watched.twins.values().map(|twin| twin.handle)).collect(),
+        )
     }
 
     /// Forgets the twins whose tags no guest has any more.
     fn drop_closed(&mut self, hooks: &dyn SupervisorHooks) {
         /// A descriptor that goes to another number or process during one search is found by the next.
         const SEARCHES: usize = 3;
-        for (&id, watched) in self.files.iter_mut().filter(|(_, watched)| watched.was_closed) {
-            let mut missing: BTreeSet<i32> = watched.twins.keys().copied().collect();
+        for (&id, watched) in
+            self.files.iter_mut().filter(|(_, watched)| watched.was_closed || watched.lacks_descriptor)
+        {
+            let mut places = BTreeMap::new();
             let guests = (0..SEARCHES).flat_map(|_| hooks.all_guests());
             for (pid, fd) in guests.flat_map(|pid| fds_of(pid, id).into_iter().map(move |fd| (pid, fd))) {
-                missing.remove(&tag_of(pid, fd).unwrap_or(0));
-                if missing.is_empty() {
+                places.insert(tag_of(pid, fd).unwrap_or(0), (pid, fd));
+                if watched.twins.keys().all(|tag| places.contains_key(tag)) {
                     break;
                 }
             }
-            watched.twins.retain(|tag, _| !missing.contains(tag));
-            watched.was_closed = false;
-            self.has_spare |= !missing.is_empty();
+            let is_mapped =
+                std::cell::LazyCell::new(|| hooks.all_guests().into_iter().any(|pid| maps(pid, id)));
+            let (was_closed, before) = (std::mem::take(&mut watched.was_closed), watched.twins.len());
+            watched.twins.retain(|tag, twin| {
+                let earlier = std::mem::replace(&mut twin.place, places.get(tag).copied());
+                twin.place.is_some() || !was_closed || earlier.is_none() && *is_mapped
+            });
+            watched.lacks_descriptor = false;
+            self.has_spare |= watched.twins.len() < before;
         }
         self.files.retain(|_, watched| !watched.twins.is_empty());
         if self.files.is_empty() {
