@@ -306,6 +306,8 @@ pub struct Work {
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct Part {
     pub serial: Serial,
+    /// The serial that it has had before any change of home.
+    pub born: Serial,
     pub placement: Placement,
     /// The place of its share. The launcher of the first one starts the program.
     pub share: usize,
@@ -327,7 +329,7 @@ pub enum Order {
     Discard(u64),
     /// The CPUs and bytes of this node that the queue has reserved. This comes each second.
     Reserved(u32, u64),
-    /// A run is to come from another home. It is [`Held::is_moving`] until it has, and ends as [`Cause::Unfit`] if it does not.
+    /// A run is to come from another home. It is [`Held::is_expected`] until it has, and ends as [`Cause::Unfit`] if it does not.
     Expect(Box<Part>),
     /// The answer to [`Report::Echo`].
     Echo,
@@ -432,6 +434,9 @@ pub struct Held {
     /// Its shares are those of the present.
     pub part: Part,
     pub ran_ms: u64,
+    /// It has not come from its other home yet.
+    pub is_expected: bool,
+    /// Its program is on the way to a host.
     pub is_moving: bool,
     pub end: Option<End>,
 }

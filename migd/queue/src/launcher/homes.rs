@@ -132,7 +132,7 @@ impl Launcher {
         run.allow_gpu_copy();
         let begun = run.begun;
         self.runs.borrow_mut().entry(part.serial).and_modify(|slot| {
-            (slot.held, slot.begun) = (Held { is_moving: false, ..slot.held.clone() }, begun);
+            (slot.held, slot.begun) = (Held { is_expected: false, ..slot.held.clone() }, begun);
         });
         if let (Some(copy), Ok(pid)) = (&run.copy, run.whole_tree()) {
             copy.arrive(pid);

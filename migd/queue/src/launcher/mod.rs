@@ -489,8 +489,8 @@ impl Launcher {
     }
 
     /// Adds a run to the list. Returns what it is told.
-    fn add_slot(&self, part: &Part, work: &Rc<Work>, is_moving: bool) -> mpsc::UnboundedReceiver<Message> {
-        let held = Held { part: part.clone(), ran_ms: 0, is_moving, end: None };
+    fn add_slot(&self, part: &Part, work: &Rc<Work>, is_expected: bool) -> mpsc::UnboundedReceiver<Message> {
+        let held = Held { part: part.clone(), ran_ms: 0, is_expected, is_moving: false, end: None };
         let (slot, inbox) = Slot::new(held, Some(Rc::clone(work)));
         self.runs.borrow_mut().insert(part.serial, slot);
         self.started.notify_waiters();

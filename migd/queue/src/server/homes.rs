@@ -121,7 +121,14 @@ impl Server {
         let mut shares = vec![queue_api::Share { node: name.clone(), ..task.shares.first()?.clone() }];
         shares[0].set_gpus(task.next_gpus.clone());
         let placement = self.placement(&self.jobs.get(run.job)?.record, run.index, task, shares, &name);
-        let part = Part { serial: next, placement, share: 0, limit_ms: run.limit_ms, resumes: false };
+        let part = Part {
+            serial: next,
+            born: task.born,
+            placement,
+            share: 0,
+            limit_ms: run.limit_ms,
+            resumes: false,
+        };
         let (id, home) = (run.job, run.parts[0].0);
         self.send_work(node, id);
         self.send_duty(node, id, false);

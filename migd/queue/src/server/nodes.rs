@@ -131,6 +131,11 @@ impl Nodes {
         self.version += 1;
     }
 
+    pub fn add_stranger(&mut self, node: usize, held: Held) {
+        self.version += 1;
+        self.all[node].strangers.insert(held.part.serial, held);
+    }
+
     pub fn take_stranger(&mut self, node: usize, serial: Serial) -> Option<Held> {
         self.version += 1;
         self.all[node].strangers.remove(&serial)

@@ -28,7 +28,6 @@ fn outranks(held: &Held, task: &TaskRecord) -> bool {
     let has_result = |cause| !matches!(cause, Cause::Lost | Cause::Unfit | Cause::Stopped);
     let has_survived = task.is_presumed_lost
         && task.serial == held.part.serial
-        && !held.is_moving
         && held.end.as_ref().is_none_or(|end| has_result(end.cause));
     task.state != State::Cancelled && (has_survived || task.serial.max(task.offered) < held.part.serial)
 }
@@ -111,24 +110,50 @@ impl Server {
     pub(super) fn compare(&mut self, node: usize, held: Vec<Held>) {
         self.lose_all_but(node, &held);
         for one in held {
-            let (serial, id) = (one.part.serial, one.part.placement.task.job);
-            if self.hear_next_home(serial, !one.is_moving, one.end.clone()) {
-                continue;
+            if !self.hear_next_home(one.part.serial, !one.is_expected, one.end.clone()) {
+                self.sort_in(node, one);
             }
-            let job = self.jobs.get(id).filter(|job| job.has_work());
-            if self.runs.contains_key(&serial) || job.is_some_and(|job| !job.has_settled(index_of(&one))) {
-                self.judge(node, one, None);
-                continue;
-            }
-            let needs =
-                [Need::Task(id, index_of(&one))].into_iter().chain(job.is_none().then_some(Need::Job(id)));
-            self.disk.then(Then::Identify(node, serial, needs.collect()));
-            self.nodes[node].strangers.insert(serial, one);
         }
         self.nodes[node].is_accounted_for = true;
         self.disk.meta.nodes.insert(self.nodes[node].name.clone());
         self.disk.then(Then::Open(node));
         self.disk.hurry();
+    }
+
+    /// Judges a launcher's run, or makes it a stranger until that can be done.
+    fn sort_in(&mut self, node: usize, held: Held) {
+        let (serial, id, index) = (held.part.serial, held.part.placement.task.job, index_of(&held));
+        let job = self.jobs.get(id).filter(|job| job.has_work());
+        match (held.is_expected, &held.end) {
+            (true, Some(_)) => return self.disk.then(Then::Forget(node, serial)),
+            // One that has begun to arrive may soon be all that is left of its task.
+            (true, None) => self.nodes[node].send(Order::Run(serial, RunOrder::CallOff)),
+            _ if self.runs.contains_key(&serial) || job.is_some_and(|job| !job.has_settled(index)) => {
+                return self.judge(node, held, None);
+            }
+            _ => {
+                let needs = [Need::Task(id, index)].into_iter().chain(job.is_none().then_some(Need::Job(id)));
+                self.disk.then(Then::Identify(node, serial, needs.collect()));
+            }
+        }
+        self.nodes.add_stranger(node, held);
+    }
+
+    /// Takes in what a launcher tells of a stranger.
+    pub(super) fn hear_of_stranger(&mut self, node: usize, serial: Serial, report: RunReport) {
+        let Some(mut held) = self.nodes.take_stranger(node, serial) else { return };
+        let was_expected = held.is_expected;
+        match report {
+            RunReport::Ended(end) => held.end = Some(end),
+            RunReport::Arrived => held.is_expected = false,
+            _ => {}
+        }
+        if was_expected && (held.end.is_some() || !held.is_expected) {
+            self.sort_in(node, held);
+            (self.has_news, self.services.has_news) = (true, true);
+        } else {
+            self.nodes.add_stranger(node, held);
+        }
     }
 
     /// Takes a launcher's run as it is, or ends it. `ended`: the record of its task, if that has ended.

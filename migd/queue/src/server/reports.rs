@@ -25,10 +25,8 @@ impl Server {
                 }
             }
             Report::Described(serial, description) => self.recover(node, serial, description),
-            Report::Run(serial, report) if let Some(held) = self.nodes[node].strangers.get_mut(&serial) => {
-                if let RunReport::Ended(end) = report {
-                    held.end = Some(end);
-                }
+            Report::Run(serial, report) if self.nodes[node].strangers.contains_key(&serial) => {
+                self.hear_of_stranger(node, serial, report)
             }
             Report::Run(serial, RunReport::Ended(end)) if self.runs.contains_key(&serial) => {
                 self.end_part(serial, node, end)

@@ -232,6 +232,7 @@ impl Server {
         self.next_serial += 1;
         let part = Part {
             serial: self.next_serial,
+            born: self.next_serial,
             placement,
             share: 0,
             limit_ms: limit_ms(&job.record, &earlier),
@@ -301,11 +302,7 @@ impl Server {
         let task = TaskRecord {
             number: part.placement.number,
             serial: part.serial,
-            born: match job.record.copy {
-                Some(_) if earlier.serial == part.serial => earlier.born,
-                Some(_) => part.serial,
-                None => 0,
-            },
+            born: if job.record.copy.is_some() { part.born } else { 0 },
             is_presumed_lost: false,
             is_in_error: false,
             exit: None,

@@ -179,7 +179,8 @@ fn a_young_child_outlives_the_killed_job_and_comes_home() {
     let worker = "until [ -e end ]; do sleep 0.1; done; ls /proc/1/fd >/dev/null; echo done >result";
     lab.sh("node1", "mkfifo /srv/jobs/started /srv/jobs/never").ok();
     let killer = lab.start("node1", "read _ </srv/jobs/started; kill -9 $(pgrep -of '^bash script')");
-    let running = start_away(&lab, "bash", &format!("({worker}) >/dev/null 2>&1 &\necho >started; read <never"));
+    let running =
+        start_away(&lab, "bash", &format!("({worker}) >/dev/null 2>&1 &\necho >started; read <never"));
     killer.end().ok();
     assert_eq!(running.end().stdout, "status 137\n");
     lab.until("node1", "pgrep -f '^bash script'");

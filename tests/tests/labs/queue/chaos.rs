@@ -59,7 +59,9 @@ impl Chaos {
                 return drop(lab.verb("heal", &[]).ok());
             }
             Fault::KilledDaemon => return drop(lab.verb("restart", &["--daemon", node]).ok()),
-            Fault::FullDisk => ("mount -t tmpfs -o size=4k,mode=1777 none /tmp && echo >/tmp/full", "umount -l /tmp"),
+            Fault::FullDisk => {
+                ("mount -t tmpfs -o size=4k,mode=1777 none /tmp && echo >/tmp/full", "umount -l /tmp")
+            }
             Fault::LostMount => ("mount -t tmpfs none /data", "umount -l /data"),
         };
         lab.sh(node, harm).ok();
@@ -82,7 +84,9 @@ impl Chaos {
         assert_eq!(last.len(), 3, "{name} has not come to its end: {runs}");
         for end in earlier.iter().filter(|words| words.len() == 3) {
             // An end in the last moment of its node reaches no disk.
-            let is_lost = |(node, at): &(String, u64)| node == end[1] && end[2].parse().is_ok_and(|ended| at.abs_diff(ended) <= 2);
+            let is_lost = |(node, at): &(String, u64)| {
+                node == end[1] && end[2].parse().is_ok_and(|ended| at.abs_diff(ended) <= 2)
+            };
             assert!(self.reboots.iter().any(is_lost), "{name} has run again after its end: {runs}");
         }
     }
@@ -98,7 +102,11 @@ impl Chaos {
         let ids = BTreeSet::from_iter(all.lines().map(|line| line.split(' ').next()));
         assert!(ids.len() == all.lines().count() && ids.len() > 10, "{all}");
         let starts = self.sh("uniq beats");
-        assert_eq!(starts.lines().count(), BTreeSet::from_iter(starts.lines()).len(), "the only copy has run twice: {starts}");
+        assert_eq!(
+            starts.lines().count(),
+            BTreeSet::from_iter(starts.lines()).len(),
+            "the only copy has run twice: {starts}"
+        );
         assert_eq!(self.sh("cat foreign"), "");
         eprintln!("{} jobs, {} starts of the only copy", ids.len(), starts.lines().count());
     }
@@ -116,7 +124,9 @@ fn survive(settings: &[&str]) {
     chaos.sh(&format!("mosctl drain {DESK}"));
     let mut users = Vec::new();
     for (user, port) in [(lab.user(), 8001), ("daemon".into(), 8002)] {
-        let serve = format!("mosctl service start {user} -n 2 -- python3 -S app.py && mosctl route add {port} {user}");
+        let serve = format!(
+            "mosctl service start {user} -n 2 -- python3 -S app.py && mosctl route add {port} {user}"
+        );
         lab.sh_as(&user, DESK, &format!("cd /data; {serve}")).ok();
         for words in [format!("submit {user}"), format!("ask {port} {user}")] {
             users.push(lab.start_as(&user, DESK, &format!("cd /data; exec bash chaos.sh {words}")));
@@ -125,11 +135,21 @@ fn survive(settings: &[&str]) {
     lab.sh_as(&lab.user(), DESK, "cd /data; mosctl service start one -- python3 -S beat.py").ok();
 
     let (mut dice, begun) = (SmallRng::seed_from_u64(setting("CHAOS_SEED", 1)), Instant::now());
-    let mut faults = [Fault::Reboot, Fault::Cut, Fault::FullDisk, Fault::LostMount, Fault::KilledDaemon, Fault::Evacuation];
+    let mut faults = [
+        Fault::Reboot,
+        Fault::Cut,
+        Fault::FullDisk,
+        Fault::LostMount,
+        Fault::KilledDaemon,
+        Fault::Evacuation,
+    ];
     loop {
         faults.shuffle(&mut dice);
         for fault in faults {
-            let (node, lasts) = (format!("node{}", dice.random_range(1..=3)), Duration::from_millis(dice.random_range(500..14_000)));
+            let (node, lasts) = (
+                format!("node{}", dice.random_range(1..=3)),
+                Duration::from_millis(dice.random_range(500..14_000)),
+            );
             eprintln!("{:.0?}: {fault:?} of {node} for {lasts:.1?}", begun.elapsed());
             let harm = "cat failed; uniq beats";
             let before = chaos.sh(harm);
@@ -138,7 +158,11 @@ fn survive(settings: &[&str]) {
             match fault {
                 // Requests that had reached a copy fail, and may do so late.
                 Fault::Reboot | Fault::Cut => std::thread::sleep(Duration::from_secs(3)),
-                _ => assert_eq!(chaos.sh(harm), before, "a request has failed, or the only copy was started again"),
+                _ => assert_eq!(
+                    chaos.sh(harm),
+                    before,
+                    "a request has failed, or the only copy was started again"
+                ),
             }
             chaos.await_health();
         }
@@ -152,7 +176,8 @@ fn survive(settings: &[&str]) {
 }
 
 fn has_programs() -> bool {
-    let has_all = ["/usr/sbin/haproxy", "/usr/bin/curl"].iter().all(|path| std::path::Path::new(path).exists());
+    let has_all =
+        ["/usr/sbin/haproxy", "/usr/bin/curl"].iter().all(|path| std::path::Path::new(path).exists());
     if !has_all {
         skips::skip_this("needs HAProxy and curl: run tests/setup");
     }

@@ -8,12 +8,20 @@ const FOLDER: &str = "/run/mos/state/queue";
 /// Runs a script on the queue's node while its daemon is away.
 fn without_server(lab: &Lab, script: &str) {
     let daemon = "$(ss -Hlntp 'sport = 7700' | grep -o 'pid=[0-9]*' | cut -d= -f2 | sed 1q)";
-    lab.sh("node1", &format!("pid={daemon}; kill -9 $pid; while [ -e /proc/$pid/fd/0 ]; do sleep 0.05; done; {script}")).ok();
+    lab.sh(
+        "node1",
+        &format!("pid={daemon}; kill -9 $pid; while [ -e /proc/$pid/fd/0 ]; do sleep 0.05; done; {script}"),
+    )
+    .ok();
     lab.verb("restart", &["--daemon", "node1"]).ok();
 }
 
 fn submit(lab: &Lab, words: &str) -> u64 {
-    lab.sh_as(&lab.user(), "node1", &format!("cd /data; mosq submit {words}")).ok().trim().parse().expect("a number")
+    lab.sh_as(&lab.user(), "node1", &format!("cd /data; mosq submit {words}"))
+        .ok()
+        .trim()
+        .parse()
+        .expect("a number")
 }
 
 #[test]
@@ -46,7 +54,11 @@ fn an_old_database_runs_no_job_again_unless_its_owner_says_so() {
     lab.until("node1", &format!("mosq why {paid} | grep 'may have run'"));
     play(&lab, &lab.user(), &format!("end_counter /data {running} 1"));
     assert_eq!(lab.sh("node1", "wc -l </data/ledger").ok(), "1\n");
-    assert_eq!(lab.sh("node1", &format!("mosq release {paid} >&2 && mosq wait {paid} >&2 && wc -l </data/ledger")).ok(), "2\n");
+    assert_eq!(
+        lab.sh("node1", &format!("mosq release {paid} >&2 && mosq wait {paid} >&2 && wc -l </data/ledger"))
+            .ok(),
+        "2\n"
+    );
 }
 
 #[test]
@@ -54,10 +66,14 @@ fn a_file_that_is_no_whole_backup_changes_nothing() {
     require_labs!();
     let lab = cluster(&[]);
     let held = submit(&lab, "--hold true");
-    lab.sh("node2", "cd /data; mosq backup whole && head -c -9 whole >cut && echo text >text && : >empty").ok();
+    lab.sh("node2", "cd /data; mosq backup whole && head -c -9 whole >cut && echo text >text && : >empty")
+        .ok();
     for name in ["cut", "text", "empty"] {
         lab.sh("node2", &format!("mosq restore /data/{name}")).complains("backup");
     }
     lab.sh("node2", "mosq restore /data/whole").ok();
-    assert_eq!(lab.until("node1", "mosq list --all --json | python3 -S /srv/field.py job"), format!("{held}\n"));
+    assert_eq!(
+        lab.until("node1", "mosq list --all --json | python3 -S /srv/field.py job"),
+        format!("{held}\n")
+    );
 }

@@ -7,7 +7,12 @@ use systest::lab::Lab;
 fn closes_and_opens(lab: &Lab, harm: &str, reason: &str, repair: &str) {
     lab.sh("node1", "cd /data; mosq submit --wait -N 3 true").ok();
     lab.sh("node3", harm).ok();
-    lab.sh_as(&lab.user(), "node1", "cd /data; mosq submit --wait -a 1-20 -o out.%a sh -c 'sleep 0.2; hostname'").ok();
+    lab.sh_as(
+        &lab.user(),
+        "node1",
+        "cd /data; mosq submit --wait -a 1-20 -o out.%a sh -c 'sleep 0.2; hostname'",
+    )
+    .ok();
     assert_eq!(lab.sh("node1", "cat /data/out.* | grep -c 'node[12]'").ok(), "20\n");
     lab.until("node1", &format!("mosq nodes | grep 'node3.*{reason}'"));
     lab.sh("node3", repair).ok();
@@ -57,13 +62,17 @@ fn a_second_run_keeps_the_output_of_the_first() {
 #[test]
 fn without_a_server_a_job_grows_into_free_memory_and_no_further() {
     require_labs!();
-    let lab = Lab::up_with(2, &["--cpus-per-node", "0", "--mem-per-node", "1G", "--shared", "/data", "--set", "cpus=2"]);
+    let lab = Lab::up_with(
+        2,
+        &["--cpus-per-node", "0", "--mem-per-node", "1G", "--shared", "/data", "--set", "cpus=2"],
+    );
     lab.put(
         "grow.py",
         "import os, time\nopen('begun', 'w')\nwhile not os.path.exists('go'): time.sleep(0.05)\nkept = []\n\
          for count in range(1, 3000):\n    kept.append(b'x' * (1 << 20))\n    if count % 100 == 0: open(f'has.{count}', 'w')\n",
     );
-    let id = lab.sh("node1", "cd /data; cp /srv/grow.py .; mosq submit --on node2 -m 50M python3 -S grow.py").ok();
+    let id =
+        lab.sh("node1", "cd /data; cp /srv/grow.py .; mosq submit --on node2 -m 50M python3 -S grow.py").ok();
     lab.until("node2", "test -e /data/begun");
     lab.verb("kill", &["node1"]).ok();
     lab.sh("node2", "touch /data/go").ok();

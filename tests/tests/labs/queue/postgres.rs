@@ -45,7 +45,10 @@ impl Postgres {
 
     fn ask(&self, statement: &str) -> String {
         let mut psql = Command::new(self.programs.join("psql"));
-        Ran::of(psql.args(["-At", "-U", "mosq", "-d", "postgres", "-c", statement, "-h"]).arg(self.folder.path())).ok()
+        Ran::of(
+            psql.args(["-At", "-U", "mosq", "-d", "postgres", "-c", statement, "-h"]).arg(self.folder.path()),
+        )
+        .ok()
     }
 }
 
@@ -117,9 +120,18 @@ fn sums_of_format_2_in_postgresql_get_the_columns_for_gpus() {
 fn a_backup_leads_from_sqlite_to_postgresql_while_jobs_run() {
     require_labs!();
     let Some(postgres) = Postgres::start() else { return skips::skip_this(NO_POSTGRES) };
-    let (lab, user) = { let lab = cluster(&[SOON]); let user = lab.user(); (lab, user) };
+    let (lab, user) = {
+        let lab = cluster(&[SOON]);
+        let user = lab.user();
+        (lab, user)
+    };
     let running = play(&lab, &user, "start_counter /data --on node2");
-    let submit = |words: &str| lab.sh_as(&user, "node1", &format!("cd /data; SECRET=swordfish mosq submit {words}")).ok().trim().to_string();
+    let submit = |words: &str| {
+        lab.sh_as(&user, "node1", &format!("cd /data; SECRET=swordfish mosq submit {words}"))
+            .ok()
+            .trim()
+            .to_string()
+    };
     let (ended, held) = (submit("true"), submit("--hold -o secret printenv SECRET"));
     lab.sh("node1", &format!("mosq wait {ended} && mosq backup /data/backup")).ok();
     lab.sh_as(&user, "node1", "mosq backup /data/stolen").fails(3, "root");
@@ -127,8 +139,14 @@ fn a_backup_leads_from_sqlite_to_postgresql_while_jobs_run() {
 
     set_for_all(&lab, &format!("database = '{}'", postgres.setting().split_once('=').expect("a setting").1));
     lab.until("node3", "mosq restore /data/backup");
-    assert_eq!(lab.until("node3", &format!("mosq list --json {ended} | python3 -S /srv/field.py state")), "completed\n");
-    assert_eq!(lab.sh("node3", &format!("mosq release {held} >&2 && mosq wait {held} >&2 && cat /data/secret")).ok(), "swordfish\n");
+    assert_eq!(
+        lab.until("node3", &format!("mosq list --json {ended} | python3 -S /srv/field.py state")),
+        "completed\n"
+    );
+    assert_eq!(
+        lab.sh("node3", &format!("mosq release {held} >&2 && mosq wait {held} >&2 && cat /data/secret")).ok(),
+        "swordfish\n"
+    );
     play(&lab, &user, &format!("end_counter /data {running} 1"));
     assert!(submit("true").parse::<u64>().ok() > held.parse().ok());
     let mut dump = Command::new(postgres.programs.join("pg_dump"));
@@ -141,33 +159,54 @@ fn whoever_writes_the_database_runs_no_job_as_another_user() {
     require_labs!();
     let Some(postgres) = Postgres::start() else { return skips::skip_this(NO_POSTGRES) };
     let lab = cluster(&[SOON, &postgres.setting()]);
-    let submit = |name| lab.sh_as(&lab.user(), "node1", &format!("cd /data; mosq submit --hold touch {name}")).ok().trim().to_string();
+    let submit = |name| {
+        lab.sh_as(&lab.user(), "node1", &format!("cd /data; mosq submit --hold touch {name}"))
+            .ok()
+            .trim()
+            .to_string()
+    };
     let (forged, whole) = (submit("forged"), submit("whole"));
-    let change = format!(r#"UPDATE jobs SET body = regexp_replace(body, '"uid":[0-9]+', '"uid":0') WHERE id = {forged} AND body LIKE '%"uid":%'"#);
+    let change = format!(
+        r#"UPDATE jobs SET body = regexp_replace(body, '"uid":[0-9]+', '"uid":0') WHERE id = {forged} AND body LIKE '%"uid":%'"#
+    );
     assert_eq!(postgres.ask(&change), "UPDATE 1\n");
     postgres.restart();
     lab.until("node1", &format!("mosq why {forged} | grep damaged"));
-    lab.sh("node1", &format!("mosq release {forged}; mosq release {whole} && mosq wait {whole} && test ! -e /data/forged")).ok();
+    lab.sh(
+        "node1",
+        &format!(
+            "mosq release {forged}; mosq release {whole} && mosq wait {whole} && test ! -e /data/forged"
+        ),
+    )
+    .ok();
 }
 
 #[test]
 fn one_node_serves_the_queue_behind_a_pooler() {
     require_labs!();
-    let Some(postgres) = Postgres::start().filter(|_| std::path::Path::new("/usr/sbin/pgbouncer").exists()) else {
+    let Some(postgres) = Postgres::start().filter(|_| std::path::Path::new("/usr/sbin/pgbouncer").exists())
+    else {
         return skips::skip_this("needs PostgreSQL and PgBouncer: run tests/setup");
     };
     let (lab, folder) = (cluster(&[SOON]), postgres.folder.path().display());
     lab.put("users", "\"mosq\" \"\"\n");
-    let pooler = format!("unix_socket_dir = {folder}\nlisten_port = 6432\npool_mode = transaction\nauth_type = trust\nauth_file = /srv/users");
+    let pooler = format!(
+        "unix_socket_dir = {folder}\nlisten_port = 6432\npool_mode = transaction\nauth_type = trust\nauth_file = /srv/users"
+    );
     lab.put("pool.ini", format!("[databases]\npostgres = host={folder}\n[pgbouncer]\n{pooler}\n"));
     let _pooler = lab.start("node1", "exec /usr/sbin/pgbouncer -q -u nobody /srv/pool.ini");
     set_for_all(&lab, &format!("database = 'postgresql:///postgres?user=mosq&host={folder}&port=6432'"));
     for node in ["node1", "node2", "node3"] {
         lab.until(node, "mosq nodes");
-        lab.sh(node, "cd /data; mosq submit --wait -a 1-5 -o /dev/null sh -c 'echo $MOSQ_JOB.$MOSQ_INDEX >>ran'").ok();
+        lab.sh(
+            node,
+            "cd /data; mosq submit --wait -a 1-5 -o /dev/null sh -c 'echo $MOSQ_JOB.$MOSQ_INDEX >>ran'",
+        )
+        .ok();
     }
     assert_eq!(lab.sh("node1", "wc -l </data/ran").ok(), "15\n");
-    let servers = ["node1", "node2", "node3"].map(|node| lab.sh(node, "mosq nodes | awk '/serves the queue/ { print $1 }'").ok());
+    let servers = ["node1", "node2", "node3"]
+        .map(|node| lab.sh(node, "mosq nodes | awk '/serves the queue/ { print $1 }'").ok());
     assert!(servers.iter().all(|server| *server == servers[0]), "{servers:?}");
 }
 

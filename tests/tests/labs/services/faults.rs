@@ -117,7 +117,9 @@ fn a_single_copy_never_runs_twice() {
 fn the_end_of_a_cut_ends_no_copy_that_was_with_the_majority() {
     let Some(site) = Site::new(4, &[]) else { return };
     for node in ["node2", "node3", "node4"] {
-        site.root(&format!("mosctl service start {node} --on {node} --check none -- sh -c 'echo >>starts; exec sleep 986'"));
+        site.root(&format!(
+            "mosctl service start {node} --on {node} --check none -- sh -c 'echo >>starts; exec sleep 986'"
+        ));
     }
     site.lab.verb("partition", &["node1"]).ok();
     site.lab.await_up("node1", 1);
@@ -157,7 +159,9 @@ fn one_node_outlasts_the_planned_switch_off_of_the_others() {
 #[test]
 fn a_copy_that_has_become_the_only_one_never_runs_twice() {
     let Some(site) = Site::new(3, &[]) else { return };
-    site.root("mosctl service start one -n 2 --on node2,node3 -- python3 -S beat.py && mosctl service scale one 1");
+    site.root(
+        "mosctl service start one -n 2 --on node2,node3 -- python3 -S beat.py && mosctl service scale one 1",
+    );
     let copy = site.copies_when("one", |all| all.len() == 1 && is_healthy(&all[0])).remove(0);
     site.root(": >beats");
     site.lab.verb("partition", &[text(&copy, "node")]).ok();

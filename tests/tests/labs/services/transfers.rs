@@ -18,13 +18,20 @@ fn a_download_outlasts_an_evacuation_and_a_restart() {
 #[test]
 fn a_client_of_an_old_proxy_follows_the_copy_and_that_proxy_ends_with_it() {
     let Some(site) = Site::new(3, &["haproxy"]) else { return };
-    site.root(&format!("mosctl service start web --on node2,node3 -- {APP} && mosctl route add 8080 web --protocol http"));
+    site.root(&format!(
+        "mosctl service start web --on node2,node3 -- {APP} && mosctl route add 8080 web --protocol http"
+    ));
     let ask = "link.request('GET', '/'); answer = link.getresponse(); answer.read(); print(answer.status, flush=True)";
-    let script = format!("import http.client, os, time\nlink = http.client.HTTPConnection('node1:8080')\n{ask}\nwhile not os.path.exists('go'): time.sleep(0.05)\n{ask}\n");
+    let script = format!(
+        "import http.client, os, time\nlink = http.client.HTTPConnection('node1:8080')\n{ask}\nwhile not os.path.exists('go'): time.sleep(0.05)\n{ask}\n"
+    );
     site.lab.put("idle.py", script);
     let client = site.lab.start("node1", "cd /data; exec python3 -S /srv/idle.py >asked");
     site.lab.until("node1", "test -s /data/asked");
-    site.root(&format!("mosctl route add 8081 web && mosctl evacuate {} && touch go", text(&site.copies("web")[0], "node")));
+    site.root(&format!(
+        "mosctl route add 8081 web && mosctl evacuate {} && touch go",
+        text(&site.copies("web")[0], "node")
+    ));
     client.end().ok();
     assert_eq!(site.root("cat asked"), "200\n200\n");
     site.lab.until("node1", "[ $(pgrep -c haproxy) = 1 ]");

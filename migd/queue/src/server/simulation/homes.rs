@@ -14,7 +14,7 @@ impl World {
             launcher.end(next, Cause::Unfit, None);
             return false;
         }
-        launcher.runs.entry(next).and_modify(|run| run.held.is_moving = false);
+        launcher.runs.entry(next).and_modify(|run| run.held.is_expected = false);
         launcher.report(next, RunReport::Arrived);
         self.counts.arrivals += 1;
         true

@@ -58,6 +58,12 @@ impl World {
                 judge.homes.entry(start_of(part)).or_default().insert(node);
                 let is_start = matches!(order, Order::Start(_)) && part.share == 0;
                 assert!(!is_start || !judge.completed.contains(&task), "{task} has completed before");
+                let parts = self.launchers[node].running().map(|run| &run.held.part).chain([&**part]);
+                let cpus: u32 = parts.map(|part| part.placement.shares[part.share].cpus).sum();
+                // A node that takes over a run may have more than fits.
+                let adds_cpus =
+                    matches!(order, Order::Start(_)) && part.placement.shares[part.share].cpus > 0;
+                assert!(!adds_cpus || cpus <= CPUS, "{task} overcommits {}", NODES[node]);
             }
             Order::Run(serial, RunOrder::Stop { .. }) => self.judge_loss(node, *serial, "is killed"),
             Order::Table(table) => {
@@ -96,11 +102,9 @@ impl World {
                 self.judge.outvoted_ms.insert(node, self.now_ms);
             }
             self.judge.endpoints.extend(launcher.runs.values().filter_map(|run| endpoint_of(node, run)));
-            let mut cpus = 0;
             for run in launcher.running() {
                 let (part, name) = (&run.held.part, run.work.as_ref().map(|work| &work.spec.name[..]));
                 let task = part.placement.task;
-                cpus += part.placement.shares[part.share].cpus;
                 assert!(run.duty.is_some() || part.share > 0 || tasks.insert(task), "{task} runs twice");
                 if name == Some(SERVICES[0].0)
                     || name == Some(CHAIN)
@@ -110,7 +114,6 @@ impl World {
                     assert!(alone.insert(name), "{name:?} runs twice");
                 }
             }
-            assert!(cpus <= CPUS, "{} is overcommitted", NODES[node]);
         }
     }
 
@@ -131,7 +134,8 @@ impl World {
         let left = self.life.server.jobs.iter().find(|job| job.record.copy.is_none());
         assert_eq!(left.map(|job| (&job.record, &job.live)), None);
         let copies = SERVICES.iter().map(|(_, copies, _)| *copies as usize).sum::<usize>();
-        assert_eq!(self.life.store.unfinished().expect("read").len(), copies);
+        let known = Vec::from_iter(self.life.server.jobs.iter().map(|job| job.record.id));
+        assert_eq!((self.life.store.unfinished().expect("read"), known.len()), (known, copies));
         assert_eq!(self.launchers.iter().map(|launcher| launcher.runs.len()).sum::<usize>(), copies);
         let of_node = |(node, launcher): (usize, &Launcher)| {
             Vec::from_iter(launcher.running().filter_map(|run| endpoint_of(node, run)))

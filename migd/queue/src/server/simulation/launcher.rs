@@ -70,7 +70,9 @@ impl Launcher {
     /// The runs whose processes are the job, whether or not they stand still.
     pub fn present(&self) -> impl Iterator<Item = &Run> {
         let has_left = |run: &Run| matches!(self.leaving, Some((serial, Change::Taken, _)) if serial == run.held.part.serial);
-        self.runs.values().filter(move |run| run.held.end.is_none() && !run.held.is_moving && !has_left(run))
+        self.runs
+            .values()
+            .filter(move |run| run.held.end.is_none() && !run.held.is_expected && !has_left(run))
     }
 
     pub fn must_pause(&self) -> bool {
@@ -84,7 +86,7 @@ impl Launcher {
     }
 
     pub fn expects(&self, serial: Serial) -> bool {
-        self.runs.get(&serial).is_some_and(|run| run.held.is_moving && run.held.end.is_none())
+        self.runs.get(&serial).is_some_and(|run| run.held.is_expected && run.held.end.is_none())
     }
 
     pub fn send(&mut self, report: Report) {
@@ -112,9 +114,9 @@ impl Launcher {
         }
     }
 
-    fn add(&mut self, part: Part, is_moving: bool) {
+    fn add(&mut self, part: Part, is_expected: bool) {
         let run = Run {
-            held: Held { part, ran_ms: 0, is_moving, end: None },
+            held: Held { part, ran_ms: 0, is_expected, is_moving: false, end: None },
             work: self.work.clone(),
             duty: self.duty.take(),
             lease_ms: 0,
