@@ -17,7 +17,9 @@ fn is_transfer(figures: &Figures, unsent: u32) -> bool {
     let Figures { sent, received, sent_ms_ago, received_ms_ago, .. } = *figures;
     let is_download = received_ms_ago >= SILENT_MS
         && (unsent > 0 || sent > 0 && sent_ms_ago < STALLED_MS && sent_ms_ago + 1000 < received_ms_ago);
-    let awaits_answer = received > 0 && sent_ms_ago >= SILENT_MS && received_ms_ago <= sent_ms_ago;
+    // The kernel counts in ticks, so a quick answer has the time of its request.
+    let awaits_answer =
+        received > 0 && sent_ms_ago >= SILENT_MS && (sent == 0 || received_ms_ago < sent_ms_ago);
     // With HTTP/2 or SSH, the receiver confirms each part.
     let is_lopsided = sent.max(received) > (1 << 20).max(100 * sent.min(received))
         && sent_ms_ago.min(received_ms_ago) < STALLED_MS;
@@ -52,6 +54,7 @@ mod tests {
             ("a slow query on an old connection", [5000, 4000], [90_000, 4000], 0, true),
             ("a client that has never spoken", [0, 0], [4000, 4000], 0, false),
             ("an idle client", [5000, 400], [4000, 4004], 0, false),
+            ("an idle client that got its answer at once", [5000, 400], [4000, 4000], 0, false),
             ("an idle client after a download", [50 << 20, 80], [20_000, 90_000], 0, false),
             ("a busy client of a database", [9 << 20, 1 << 20], [3, 1], 20, false),
         ] {

@@ -120,13 +120,16 @@ impl Fitness {
         self.failure.replace(Some((why, Instant::now())));
     }
 
-    /// Why the node cannot start a job now. It notices a mount of a shared folder that has changed since the last examination.
+    /// Why the node cannot start a job now. It notices a disk that has filled, and a mount that has changed, since the last examination.
     pub fn obstacle(&self) -> Option<String> {
         if poll(&mut [PollFd::new(self.table.as_fd(), PollFlags::POLLPRI)], PollTimeout::ZERO) == Ok(1) {
             let (mounts, found) = (mountinfo::own().unwrap_or_default(), &mut *self.found.borrow_mut());
             if let Some((path, _)) = found.mounts.iter().find(|(path, id)| mount_of(&mounts, path) != *id) {
                 found.trouble = Some(format!("the mount of {} has changed", path.display()));
             }
+        }
+        if let Some(trouble) = trouble_of_scratch() {
+            self.found.borrow_mut().trouble = Some(trouble);
         }
         self.trouble()
     }

@@ -5,10 +5,16 @@ pub type Promise = (&'static str, &'static str, &'static str);
 
 const QUEUE: &str = "tests/tests/labs/queue/mod.rs";
 const QUEUE_FAULTS: &str = "tests/tests/labs/queue/faults.rs";
+const NODES: &str = "tests/tests/labs/queue/nodes.rs";
+const DATABASE: &str = "tests/tests/labs/queue/database.rs";
+const POSTGRES: &str = "tests/tests/labs/queue/postgres.rs";
+const CHAOS: &str = "tests/tests/labs/queue/chaos.rs";
 const SHIMS: &str = "tests/tests/labs/queue/shims.rs";
 const GPUS: &str = "tests/tests/labs/gpus/scheduling.rs";
 const COPIES: &str = "tests/tests/labs/services/copies.rs";
 const COPY_FAULTS: &str = "tests/tests/labs/services/faults.rs";
+const SECRETS: &str = "tests/tests/labs/services/secrets.rs";
+const TRANSFERS: &str = "tests/tests/labs/services/transfers.rs";
 const ROUTES: &str = "tests/tests/labs/services/routes.rs";
 const SYSTEMD: &str = "tests/tests/labs/systemd.rs";
 
@@ -54,8 +60,48 @@ pub const SECTIONS: &[(&str, &[Promise])] = &[
             ("a full disk loses no job", QUEUE_FAULTS, "a_full_disk_refuses_and_loses_nothing"),
             (
                 "with PostgreSQL, another node takes over the queue",
-                QUEUE_FAULTS,
+                POSTGRES,
                 "another_node_takes_the_queue_over_with_postgresql",
+            ),
+            (
+                "a node that cannot start jobs closes itself, and fails none",
+                NODES,
+                "a_node_without_its_shared_folder_closes_itself",
+            ),
+            (
+                "no job exhausts a node's memory",
+                NODES,
+                "without_a_server_a_job_grows_into_free_memory_and_no_further",
+            ),
+            (
+                "a finished job does not run again",
+                NODES,
+                "a_job_that_has_ended_without_a_server_does_not_run_again_after_a_reboot",
+            ),
+            (
+                "jobs and services outlive the loss of the database",
+                DATABASE,
+                "jobs_and_services_outlive_the_loss_of_the_database",
+            ),
+            (
+                "a backup leads from SQLite to PostgreSQL",
+                POSTGRES,
+                "a_backup_leads_from_sqlite_to_postgresql_while_jobs_run",
+            ),
+            (
+                "PostgreSQL is reached by TLS",
+                POSTGRES,
+                "the_connection_has_tls_and_checks_the_server_as_sslmode_says",
+            ),
+            (
+                "whoever can write the database cannot run a job",
+                POSTGRES,
+                "whoever_writes_the_database_runs_no_job_as_another_user",
+            ),
+            (
+                "random faults lose and double nothing",
+                CHAOS,
+                "nothing_is_lost_doubled_or_falsely_reported_with_sqlite",
             ),
             ("Slurm's commands work", SHIMS, "slurms_commands_answer_as_slurm_does"),
             ("Grid Engine's commands work", SHIMS, "grid_engines_commands_answer_as_grid_engine_does"),
@@ -104,6 +150,26 @@ pub const SECTIONS: &[(&str, &[Promise])] = &[
                 "a copy with an address takes its clients along",
                 COPY_FAULTS,
                 "a_copy_takes_its_address_and_its_clients_along",
+            ),
+            (
+                "the end of a cut ends no copy that was with the majority",
+                COPY_FAULTS,
+                "the_end_of_a_cut_ends_no_copy_that_was_with_the_majority",
+            ),
+            (
+                "a single copy outlives the planned switch-off of all other nodes",
+                COPY_FAULTS,
+                "one_node_outlasts_the_planned_switch_off_of_the_others",
+            ),
+            (
+                "a service cannot publish its log or its checkpoints",
+                SECRETS,
+                "a_file_server_has_neither_its_log_nor_its_memory_in_its_folder",
+            ),
+            (
+                "a download outlasts an evacuation and a restart",
+                TRANSFERS,
+                "a_download_outlasts_an_evacuation_and_a_restart",
             ),
             ("requests are routed by port, host and path", ROUTES, "requests_go_by_port_host_and_path"),
             (

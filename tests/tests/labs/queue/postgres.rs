@@ -167,7 +167,7 @@ fn whoever_writes_the_database_runs_no_job_as_another_user() {
     };
     let (forged, whole) = (submit("forged"), submit("whole"));
     let change = format!(
-        r#"UPDATE jobs SET body = regexp_replace(body, '"uid":[0-9]+', '"uid":0') WHERE id = {forged} AND body LIKE '%"uid":%'"#
+        r#"UPDATE jobs SET record = regexp_replace(record, '"uid":[0-9]+', '"uid":0') WHERE id = {forged} AND record LIKE '%"uid":%'"#
     );
     assert_eq!(postgres.ask(&change), "UPDATE 1\n");
     postgres.restart();

@@ -43,6 +43,7 @@ fn a_client_cannot_hide_its_address() {
 #[test]
 fn one_user_leaves_memory_for_the_services_of_others() {
     let Some(site) = Site::new(2, &[]) else { return };
+    site.root("mosq nodes");
     let memory = site.lab.json("node1", "mosmon --queue --json")["overview"]["nodes"][0]["memory"][1]
         .as_u64()
         .expect("bytes");

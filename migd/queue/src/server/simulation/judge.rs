@@ -127,7 +127,7 @@ impl World {
     pub(super) fn is_idle(&self) -> bool {
         let mut runs = self.launchers.iter().flat_map(|launcher| launcher.runs.values());
         self.life.server.jobs.iter().all(|job| job.record.copy.is_some())
-            && runs.all(|run| run.duty.is_some())
+            && runs.all(|run| run.duty.is_some() && !run.held.is_expected)
     }
 
     pub(super) fn judge_end(&mut self) {
@@ -136,7 +136,10 @@ impl World {
         let copies = SERVICES.iter().map(|(_, copies, _)| *copies as usize).sum::<usize>();
         let known = Vec::from_iter(self.life.server.jobs.iter().map(|job| job.record.id));
         assert_eq!((self.life.store.unfinished().expect("read"), known.len()), (known, copies));
-        assert_eq!(self.launchers.iter().map(|launcher| launcher.runs.len()).sum::<usize>(), copies);
+        let held = Vec::from_iter(
+            self.launchers.iter().flat_map(|launcher| launcher.runs.values()).map(|run| &run.held),
+        );
+        assert_eq!(held.len(), copies, "{held:#?}");
         let of_node = |(node, launcher): (usize, &Launcher)| {
             Vec::from_iter(launcher.running().filter_map(|run| endpoint_of(node, run)))
         };
