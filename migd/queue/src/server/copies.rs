@@ -113,7 +113,10 @@ impl Server {
         let surplus =
             service.copies.range(wanted + 1..).map(|(_, copy)| copy).filter(|copy| !is_ending(copy));
         let (surplus, uid) = (Vec::from_iter(surplus.map(|copy| copy.job)), service.record.job.owner.uid);
-        let missing = Vec::from_iter((1..=wanted).filter(|number| !service.copies.contains_key(number)));
+        // The copies of which a lost database knew may run beyond a cut.
+        let is_unsure = (self.has_found_gap || service.record.job.is_recovered) && self.was_outvoted_lately();
+        let missing =
+            Vec::from_iter((1..=wanted).filter(|number| !is_unsure && !service.copies.contains_key(number)));
         for job in surplus {
             self.cancel(job, None, uid);
         }
@@ -367,6 +370,11 @@ impl Server {
         copy.runnable = runnable;
         copy.told_to_move.0 = if has_moved { 0 } else { copy.told_to_move.0 };
         self.services.has_news |= before != health;
+        let has_served =
+            self.jobs.get(job).and_then(|job| job.live.get(&0)).is_some_and(|task| task.has_served);
+        if health == Health::Healthy && !has_served {
+            self.change_task(serial, |task| task.has_served = true);
+        }
         if claim.is_some() != has_claim {
             self.nodes[node].send(Order::Copy(serial, CopyOrder::Lease(claim)));
         }

@@ -189,8 +189,8 @@ pub struct Server {
     /// See [`Now::steady_ms`]. The next two are on that clock too.
     clock_ms: u64,
     started_ms: u64,
-    /// When the server's side has last had no quorum.
-    outvoted_ms: Option<u64>,
+    /// When the server's side has last had no quorum, or may have had none.
+    outvoted_ms: u64,
     /// The [changes](Meta::changes) that the database had at the start, and whether a node has known of more.
     inherited_changes: u64,
     has_found_gap: bool,
@@ -222,13 +222,13 @@ impl Server {
             now_ms,
             clock_ms,
             started_ms: clock_ms,
-            outvoted_ms: None,
+            outvoted_ms: clock_ms,
             inherited_changes: meta.changes,
             has_found_gap: false,
             jobs: Jobs::default(),
             nodes: Nodes::default(),
             runs: BTreeMap::new(),
-            services: Services::new(services, &jobs, meta.epoch),
+            services: Services::new(services, &jobs, &meta),
             next_serial: meta.epoch << 40,
             usage,
             stalls: Stalls::new(),

@@ -82,6 +82,7 @@ impl Server {
                 "the queue's database is empty or old. Running jobs go on, and waiting ones are held as they may have run; \
                  `mosq restore` adds the jobs of a backup"
             );
+            self.services.has_lost_database = true;
             self.doubt_jobs();
         }
     }
@@ -126,6 +127,10 @@ impl Server {
         let job = self.jobs.get(id).filter(|job| job.has_work());
         match (held.is_expected, &held.end) {
             (true, Some(_)) => return self.disk.then(Then::Forget(node, serial)),
+            // Only the first part tells how a run has ended, and its launcher may have been told to forget that.
+            (_, Some(_)) if held.part.share > 0 && !self.runs.contains_key(&serial) => {
+                return self.disk.then(Then::Forget(node, serial));
+            }
             // One that has begun to arrive may soon be all that is left of its task.
             (true, None) => self.nodes[node].send(Order::Run(serial, RunOrder::CallOff)),
             _ if self.runs.contains_key(&serial) || job.is_some_and(|job| !job.has_settled(index)) => {
@@ -214,8 +219,13 @@ impl Server {
         {
             return self.nodes[node].send(Order::Describe(serial));
         }
-        if let Some(held) = self.nodes.take_stranger(node, serial) {
-            self.judge(node, held, tasks.get(&task));
+        let is_being_written = self.jobs.get(task.0).is_some_and(|job| {
+            job.record.indices().contains(task.1) && job.has_settled(task.1) && !job.has_ended(task.1)
+        });
+        match self.nodes.take_stranger(node, serial) {
+            Some(held) if is_being_written => self.sort_in(node, held),
+            Some(held) => self.judge(node, held, tasks.get(&task)),
+            None => {}
         }
     }
 
@@ -229,7 +239,10 @@ impl Server {
             // Its end cannot be recorded, so a backup that has it running must not start it again.
             None => self.disk.meta.gap.iter_mut().for_each(|gap| gap.until += 1),
         }
-        self.judge(node, held, None);
+        match self.jobs.get(id) {
+            Some(_) => self.sort_in(node, held),
+            None => self.judge(node, held, None),
+        }
         self.has_news = true;
         self.services.has_news = true;
     }

@@ -303,6 +303,7 @@ impl Server {
             number: part.placement.number,
             serial: part.serial,
             born: if job.record.copy.is_some() { part.born } else { 0 },
+            has_served: false,
             is_presumed_lost: false,
             is_in_error: false,
             exit: None,

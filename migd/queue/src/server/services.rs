@@ -2,7 +2,7 @@
 
 use crate::link::{Cause, Serial, Table};
 use crate::store::Stored;
-use crate::store::records::{JobRecord, ServiceRecord, TaskRecord};
+use crate::store::records::{JobRecord, Meta, ServiceRecord, TaskRecord};
 use loadsched::services::{FULL_WEIGHT, pause_ms};
 use queue_api::services::{Health, PORTS, Route};
 use queue_api::{Exit, State};
@@ -18,6 +18,8 @@ pub struct Services {
     pub table: Table,
     /// The last start of each copy with a lease whose end a launcher has told, by the lease's name.
     pub ended: BTreeMap<String, Serial>,
+    /// The database has a [gap](crate::store::records::Gap).
+    pub has_lost_database: bool,
     /// Something has happened that bears on a copy or on the table.
     pub has_news: bool,
 }
@@ -42,6 +44,8 @@ pub struct Copy {
     pub failures: u32,
     /// The end of its pause, ms. All times here are on the steady clock.
     pub starts_at_ms: u64,
+    /// Since when it has been failing although its node is with a quorum, ms.
+    pub failing_ms: Option<u64>,
     /// Why it cannot start.
     pub obstacle: Option<&'static str>,
     /// It is to start again on another node, as it cannot move.
@@ -67,20 +71,21 @@ pub fn lease_name(service: &str, number: u32) -> String {
 }
 
 impl Services {
-    pub fn new(records: Vec<ServiceRecord>, jobs: &[Stored], epoch: u64) -> Services {
+    pub fn new(records: Vec<ServiceRecord>, jobs: &[Stored], meta: &Meta) -> Services {
         let named =
             |record: ServiceRecord| (record.spec.name.clone(), Service { record, ..Service::default() });
         let mut all = BTreeMap::from_iter(records.into_iter().map(named));
         for job in jobs.iter().filter(|job| job.record.ended_ms.is_none()) {
             let Some(of) = &job.record.copy else { continue };
-            // The proxies keep a running copy until its launcher says otherwise.
-            let runs = job.tasks.iter().any(|(_, task)| task.state == State::Running);
+            // The proxies keep a copy that has served until its launcher says otherwise.
+            let runs = job.tasks.iter().any(|(_, task)| task.state == State::Running && task.has_served);
             let health = if runs { Health::Healthy } else { Health::Waiting };
             let copy =
                 Copy { job: job.record.id, port: of.port, health, weight: FULL_WEIGHT, ..Copy::default() };
             all.get_mut(&of.service).map(|service| service.copies.insert(of.number, copy));
         }
-        Services { all, table: Table { version: epoch << 40, ..Table::default() }, ..Services::default() }
+        let table = Table { version: meta.epoch << 40, ..Table::default() };
+        Services { all, table, has_lost_database: meta.gap.is_some(), ..Services::default() }
     }
 
     pub fn routes(&self) -> impl Iterator<Item = (&Service, &Route)> {
@@ -119,7 +124,10 @@ impl Services {
     ) {
         let ((cause, ran_ms, note), Some(of)) = (end, &job.copy) else { return };
         self.has_news = true;
-        if cause != Cause::Lost {
+        // A run that was killed may have gone to a home of which a lost database knew.
+        let may_live_on =
+            self.has_lost_database && matches!(task.exit, Some(Exit::Signal(9) | Exit::Code(137)));
+        if cause != Cause::Lost && !may_live_on {
             self.ended.insert(lease_name(&of.service, of.number), task.born);
         }
         let Some(copy) = self.copy_mut(job) else { return };

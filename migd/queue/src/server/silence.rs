@@ -1,8 +1,9 @@
 //! What follows from the silence of a node: the loss of its copies after seconds, and of its tasks after `node_timeout`.
 
 use super::Server;
-use crate::link::{Cause, End, Held, Order, Serial};
+use crate::link::{Cause, End, Held, Order, RunOrder, Serial};
 use loadsched::services::Standing;
+use queue_api::services::Health;
 
 /// A node gets no copy when its launcher has been silent for so long, ms. If it is down too, it loses those that it has.
 pub const SILENT_MS: u64 = 4000;
@@ -10,6 +11,8 @@ pub const SILENT_MS: u64 = 4000;
 const HEALING_MS: u64 = 10_000;
 /// How long a node keeps its copies while its machine answers and its daemon does not, ms.
 const DAEMON_AWAY_MS: u64 = 60_000;
+/// A copy that has been failing for so long is frozen for good, as its launcher would have ended any other, ms.
+const FROZEN_MS: u64 = 30_000;
 
 impl Server {
     pub(super) fn count_members(&mut self, names: &[String], standing: Standing) {
@@ -33,15 +36,27 @@ impl Server {
                 self.lose_cancelled(node);
             }
         }
-        if standing == Standing::Minority {
-            self.outvoted_ms = Some(clock_ms);
-        } else if self.outvoted_ms.is_none_or(|at_ms| clock_ms > at_ms + HEALING_MS) {
+        // The nodes beyond a cut are found to be down one after the other. Until then, this side only seems to have their votes.
+        let is_doubtful = |name: &&String| {
+            let silent_ms = self.nodes.find(name).map_or(0, |node| clock_ms - self.nodes[node].heard_ms);
+            (SILENT_MS / 2..HEALING_MS).contains(&silent_ms)
+        };
+        let doubtful = names.iter().filter(is_doubtful).count();
+        if standing == Standing::Minority || 2 * doubtful > names.len() {
+            self.outvoted_ms = clock_ms;
+        } else if doubtful == 0 && !self.was_outvoted_lately() {
             self.lose_copies(names, standing);
         }
+        self.restart_frozen(standing);
         self.send_marks();
         self.jobs.begin(self.now_ms);
         self.has_news = true;
         self.services.has_news = true;
+    }
+
+    /// Whether nodes that were with the majority may still be unheard of.
+    pub(super) fn was_outvoted_lately(&self) -> bool {
+        self.clock_ms <= self.outvoted_ms + HEALING_MS
     }
 
     /// Gives up the copies on nodes that are down. A copy that must not run twice is kept from that by its lease. Half of the nodes
@@ -54,14 +69,6 @@ impl Server {
             silent_ms > if is_restarting { DAEMON_AWAY_MS } else { SILENT_MS }
                 && !members.contains(&node.name)
         };
-        // The nodes beyond a cut are found to be down one after the other. Until then, this side only seems to have their votes.
-        let is_doubtful = |name: &String| {
-            let silent_ms = self.nodes.find(name).map_or(0, |node| self.clock_ms - self.nodes[node].heard_ms);
-            (SILENT_MS / 2..HEALING_MS).contains(&silent_ms)
-        };
-        if members.iter().any(is_doubtful) {
-            return;
-        }
         let services = self.services.all.values();
         let replaceable = services.filter(|service| {
             service.record.job.is_shared && (standing.is_quorum() || !service.needs_lease())
@@ -72,6 +79,25 @@ impl Server {
             Vec::from_iter(runs.map(|run| (run.serial, run.parts[0].0)).filter(|(_, home)| is_gone(*home)))
         {
             self.lose(serial, home);
+        }
+    }
+
+    /// Starts the copies again that get no lease from a quorum. That has promised it to a later start, of which a lost database knew.
+    fn restart_frozen(&mut self, standing: Standing) {
+        let mut due = Vec::new();
+        for copy in self.services.all.values_mut().flat_map(|service| service.copies.values_mut()) {
+            let run = self.jobs.get(copy.job).and_then(|job| self.runs.get(&job.live.get(&0)?.serial));
+            let is_heard = run.is_some_and(|run| {
+                !run.is_ending && self.clock_ms < self.nodes[run.parts[0].0].heard_ms + SILENT_MS
+            });
+            let is_frozen = copy.health == Health::Failing && is_heard && standing.is_quorum();
+            copy.failing_ms = is_frozen.then(|| copy.failing_ms.unwrap_or(self.clock_ms));
+            due.extend(
+                copy.failing_ms.filter(|since_ms| self.clock_ms > since_ms + FROZEN_MS).map(|_| copy.job),
+            );
+        }
+        for job in due {
+            self.order_running(job, None, |task| task.is_requeued = true, &RunOrder::Stop { at_once: true });
         }
     }
 

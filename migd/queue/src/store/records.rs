@@ -183,6 +183,9 @@ pub struct TaskRecord {
     /// It starts again when its run has ended.
     pub is_requeued: bool,
     pub is_saved: bool,
+    /// The copy of a service has passed a check since its last start.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub has_served: bool,
     /// Its last run was given up because its node was silent. If the node returns with it before the next start, that run counts.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub is_presumed_lost: bool,

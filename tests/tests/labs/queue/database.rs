@@ -77,3 +77,18 @@ fn a_file_that_is_no_whole_backup_changes_nothing() {
         format!("{held}\n")
     );
 }
+
+#[test]
+fn a_locked_database_is_called_locked() {
+    require_labs!();
+    let lab = cluster(&[]);
+    submit(&lab, "--hold true");
+    let hold = "import sqlite3, sys, time; link = sqlite3.connect(sys.argv[1]); link.execute('BEGIN IMMEDIATE'); open('/srv/locked', 'w'); time.sleep(600)";
+    let holder = lab.start("node1", &format!("exec python3 -c \"{hold}\" {FOLDER}/queue.db"));
+    lab.await_file("locked");
+    let refusal = lab.sh("node1", "cd /data; mosq submit true");
+    assert!(refusal.stderr.contains("locked") && !refusal.stderr.contains("disk"), "{refusal:?}");
+    lab.sh("node1", "pkill -f '^python3 -c import sqlite3'").ok();
+    holder.end();
+    lab.until("node1", "cd /data; mosq submit --wait true");
+}

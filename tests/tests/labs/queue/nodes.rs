@@ -91,3 +91,39 @@ fn jobs_share_no_keyring() {
     let keyrings = [(); 2].map(|()| lab.sh_as(&lab.user(), "node1", ask).ok());
     assert_ne!(keyrings[0], keyrings[1]);
 }
+
+#[test]
+fn a_resumed_job_keeps_its_new_time_limit_when_it_loses_its_node() {
+    require_labs!();
+    let lab = cluster(&[SOON]);
+    let id = play(&lab, "root", "start_counter /data --on node2 -t 2s");
+    lab.sh("node1", &format!("mosq wait {id}; mosq resume {id} -t 1h")).ok();
+    lab.until("node2", "pgrep -f '^sh -c echo'");
+    lab.verb("restart", &["node2"]).ok();
+    lab.until("node1", "[ $(wc -l </data/starts) = 2 ] && [ $(wc -l </data/log) -gt 80 ]");
+    play(&lab, "root", &format!("end_counter /data {id} 2"));
+}
+
+#[test]
+fn a_drain_tells_which_jobs_a_reboot_would_end() {
+    require_labs!();
+    let lab = cluster(&[]);
+    let ids = ["", "--no-requeue"]
+        .map(|option| lab.sh("node1", &format!("cd /data; mosq submit --on node2 {option} sleep 986")).ok());
+    lab.until("node2", "[ $(pgrep -cxf 'sleep 986') = 2 ]");
+    let said = lab.sh("node1", "mosctl drain node2 2>&1").ok();
+    assert!(said.contains(&format!("start again after a reboot: {}", ids[0])), "{said}");
+    assert!(said.contains(&format!("a reboot would end them: {}", ids[1])), "{said}");
+}
+
+#[test]
+fn a_command_says_that_it_waits_for_the_queues_node() {
+    require_labs!();
+    let lab = cluster(&[]);
+    lab.sh("node2", "mosq nodes").ok();
+    lab.verb("kill", &["node1"]).ok();
+    let waiting = lab.start("node2", "mosq list 2>/srv/said");
+    lab.until("node2", "grep 'waiting for the queue' /srv/said");
+    lab.verb("restart", &["node1"]).ok();
+    waiting.end().ok();
+}

@@ -236,3 +236,25 @@ fn the_connection_has_tls_and_checks_the_server_as_sslmode_says() {
     assert_ne!(lab.sh_as(&lab.user(), "node1", "cat /run/mos/etc/migd.toml").status, 0);
     assert!(!lab.log("node1").contains("swordfish"));
 }
+
+#[test]
+fn a_server_that_is_cut_off_from_the_nodes_leaves_the_queue_to_them_and_standbys_keep_their_connections() {
+    require_labs!();
+    let Some(postgres) = Postgres::start() else { return skips::skip_this(NO_POSTGRES) };
+    let lab = cluster(&[SOON, &postgres.setting()]);
+    let server = lab.sh("node1", "mosq nodes | awk '/serves the queue/ { printf $1 }'").ok();
+    let other = if server == "node2" { "node3" } else { "node2" };
+    let connections = || {
+        postgres
+            .ask("SELECT sessions FROM pg_stat_database WHERE datname = 'postgres'")
+            .trim()
+            .parse::<u32>()
+            .expect("a count")
+    };
+    let before = connections();
+    std::thread::sleep(std::time::Duration::from_secs(10));
+    assert!(connections() - before < 10);
+    // It still reaches the database, through the socket in its folder.
+    lab.verb("partition", &[&server]).ok();
+    lab.until(other, &format!("cd /data; mosq submit --wait --on {other} true"));
+}

@@ -154,6 +154,7 @@ fn one_node_outlasts_the_planned_switch_off_of_the_others() {
     std::thread::sleep(std::time::Duration::from_secs(5));
     assert!(site.lab.sh("node3", "curl -sSf -m 5 node3:8080").ok().contains(&before[2]));
     assert!(site.lab.sh("node3", "mosctl route list").ok().contains("8080"));
+    assert!(site.lab.sh("node3", "mosctl service list").ok().contains("web"));
 }
 
 #[test]

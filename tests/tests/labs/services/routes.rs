@@ -141,3 +141,24 @@ fn no_request_of_real_clients_fails_through_a_rolling_reboot() {
     assert!(copies.iter().all(|copy| copy["restarts"] == 0), "some have not moved: {copies:?}");
     println!("{}", site.root("wc -l wrk-* curl-* swaks psql"));
 }
+
+#[test]
+fn an_address_is_refused_if_a_silent_machine_has_it_and_is_announced_only_at_first() {
+    let Some(site) = Site::new(3, &["haproxy", "nft", "tshark"]) else { return };
+    let (taken, free) = (format!("{}200", site.network), format!("{}201", site.network));
+    // It answers ARP, and nothing else.
+    let machine = format!(
+        "ip link add other link eth0 type macvlan && unshare -n sh -c 'touch /srv/made; until ip link set other up; do sleep 0.1; done 2>/dev/null; \
+         nft \"table ip silent {{ chain input {{ type filter hook input priority 0; policy drop; }}; }}\" && ip address add {taken}/24 dev other && touch /srv/up; sleep 600' &
+         until [ -e /srv/made ]; do sleep 0.1; done; ip link set other netns $(pgrep -nf '^sh -c touch /srv/made'); wait"
+    );
+    let _machine = site.lab.start("node3", &machine);
+    site.lab.until("node3", "test -e /srv/up");
+    site.root(&format!("mosctl drain node3; mosctl service start web -- {APP}"));
+    site.sh("root", &format!("mosctl route add 8080 web --address {taken}")).complains("has the address");
+    site.root(&format!("mosctl route add 8080 web --address {free} && sleep 5"));
+    let announcements = format!(
+        "tshark -Q -i eth0 -f 'arp src host {free} and arp dst host {free}' -a duration:3 -T fields -e frame.number -P"
+    );
+    assert_eq!(site.lab.sh("node3", &announcements).ok(), "");
+}

@@ -21,6 +21,8 @@ pub struct Judge {
     pub changed_services: BTreeMap<String, u64>,
     /// When each node has last been off, or without a majority.
     pub outvoted_ms: BTreeMap<usize, u64>,
+    /// When the only copy has last had two starts. Nodes keep their promises to the other one for a while.
+    pub rivalled_ms: u64,
     numbers: BTreeMap<u64, TaskId>,
     /// When each copy was first started, by the number of its task and its restarts.
     born_ms: BTreeMap<(u64, u32), u64>,
@@ -65,6 +67,12 @@ impl World {
                     matches!(order, Order::Start(_)) && part.placement.shares[part.share].cpus > 0;
                 assert!(!adds_cpus || cpus <= CPUS, "{task} overcommits {}", NODES[node]);
             }
+            Order::Duty(duty) => {
+                _ = self
+                    .judge
+                    .endpoints
+                    .insert((duty.service.name.clone(), SocketAddr::new(address_of(node), duty.port)))
+            }
             Order::Run(serial, RunOrder::Stop { .. }) => self.judge_loss(node, *serial, "is killed"),
             Order::Table(table) => {
                 let foreign = Vec::from_iter(endpoints_in(table).difference(&self.judge.endpoints).cloned());
@@ -96,12 +104,15 @@ impl World {
     }
 
     pub(super) fn judge_moment(&mut self) {
+        let is_single = |run: &&Run| run.duty.as_ref().is_some_and(|duty| duty.service.name == SERVICES[0].0);
+        if self.launchers.iter().flat_map(Launcher::present).filter(is_single).count() > 1 {
+            self.judge.rivalled_ms = self.now_ms;
+        }
         let (mut tasks, mut alone) = (BTreeSet::new(), BTreeSet::new());
         for (node, launcher) in self.launchers.iter().enumerate() {
             if !self.network.is_with_majority(node) {
                 self.judge.outvoted_ms.insert(node, self.now_ms);
             }
-            self.judge.endpoints.extend(launcher.runs.values().filter_map(|run| endpoint_of(node, run)));
             for run in launcher.running() {
                 let (part, name) = (&run.held.part, run.work.as_ref().map(|work| &work.spec.name[..]));
                 let task = part.placement.task;
@@ -131,8 +142,10 @@ impl World {
     }
 
     pub(super) fn judge_end(&mut self) {
-        let left = self.life.server.jobs.iter().find(|job| job.record.copy.is_none());
-        assert_eq!(left.map(|job| (&job.record, &job.live)), None);
+        let left = self.life.server.jobs.iter().filter(|job| job.record.copy.is_none());
+        let left =
+            Vec::from_iter(left.map(|job| (job.record.id, job.obstacle, &job.record.spec.after, &job.live)));
+        assert!(left.is_empty(), "{left:?}");
         let copies = SERVICES.iter().map(|(_, copies, _)| *copies as usize).sum::<usize>();
         let known = Vec::from_iter(self.life.server.jobs.iter().map(|job| job.record.id));
         assert_eq!((self.life.store.unfinished().expect("read"), known.len()), (known, copies));

@@ -89,6 +89,11 @@ impl Launcher {
         self.runs.get(&serial).is_some_and(|run| run.held.is_expected && run.held.end.is_none())
     }
 
+    pub fn begin_link(&mut self, orders: mpsc::UnboundedReceiver<Order>) {
+        (self.link, self.duty) =
+            (Some(Link { orders, reports: VecDeque::new(), used_ms: self.now_ms }), None);
+    }
+
     pub fn send(&mut self, report: Report) {
         if let Some(link) = &mut self.link {
             link.reports.push_back(report);
@@ -124,7 +129,15 @@ impl Launcher {
             since_ms: self.now_ms,
             is_arriving: false,
         };
-        self.runs.insert(run.held.part.serial, run);
+        let (serial, port) = (run.held.part.serial, run.duty.as_ref().map(|duty| duty.port));
+        let has_port = |other: &Run| {
+            other.held.end.is_none() && other.duty.as_ref().is_some_and(|duty| Some(duty.port) == port)
+        };
+        let is_taken = self.runs.values().any(has_port);
+        self.runs.insert(serial, run);
+        if is_taken {
+            self.end(serial, Cause::Unfit, None);
+        }
     }
 
     pub fn obey(&mut self, order: Order) {
@@ -208,7 +221,7 @@ impl Launcher {
             |_: &Serial, run: &mut Run| run.held.end.is_none() || now_ms < run.since_ms + KEPT_AFTER_MS;
         let lost = self.runs.extract_if(.., is_lost).map(|(_, run)| run).collect();
         self.runs.values_mut().for_each(|run| (run.work, run.duty) = (None, None));
-        (self.link, self.leaving, self.duty) = (None, None, None);
+        (self.link, self.leaving) = (None, None);
         lost
     }
 }

@@ -13,7 +13,7 @@ use super::{Answer, Event, Now, Rules, Server, Written, handle};
 use crate::link::{Cause, Mark, Offer, Report};
 use crate::store::{Database, Location, Seal, Store};
 use judge::Judge;
-use launcher::{Change, Launcher, Link};
+use launcher::{Change, Launcher};
 use loadsched::services::{LEASE_MS, Standing};
 use network::Network;
 use queue_api::{Exit, Response, Spec};
@@ -213,7 +213,7 @@ impl World {
         let Some(link) = &mut launcher.link else {
             if self.network.reaches(self.seat, node) && self.random.random_ratio(1, 5) {
                 let (to_launcher, orders) = mpsc::unbounded_channel();
-                launcher.link = Some(Link { orders, reports: Default::default(), used_ms: now_ms });
+                launcher.begin_link(orders);
                 let held = launcher.runs.values().map(|run| run.held.clone()).collect();
                 let hello = Report::Hello(offer, held, launcher.mark.clone());
                 self.tell(Event::Address(NODES[node].into(), address_of(node)));
@@ -266,7 +266,7 @@ impl World {
                 (claim.has_run, run.lease_ms) = (true, now_ms + LEASE_MS);
             } else if run.lease_ms == 0 && now_ms > run.since_ms + FIRST_LEASE_MS {
                 self.launchers[node].end(serial, Cause::Unfit, None);
-            } else if run.lease_ms <= now_ms + RENEW_MS {
+            } else if run.lease_ms <= now_ms + RENEW_MS && now_ms > self.judge.rivalled_ms + 2 * LEASE_MS {
                 self.judge_loss(node, serial, "is frozen");
             }
         }
@@ -386,7 +386,7 @@ impl World {
                 break;
             }
         }
-        self.calm(FIRST_LEASE_MS + 5000);
+        self.calm(FIRST_LEASE_MS + 10_000);
         self.judge_end();
     }
 }

@@ -89,8 +89,9 @@ impl Network {
 
     /// Whether a node has connections with most of the votes.
     pub fn is_with_majority(&self, node: usize) -> bool {
-        self.standing_of((0..self.machines.len()).filter(|other| self.reaches(node, *other)))
-            == Standing::Majority
+        let mut all = 0..self.machines.len();
+        let reached = all.clone().filter(|other| self.reaches(node, *other));
+        all.all(|other| self.reaches(node, other)) || self.standing_of(reached) == Standing::Majority
     }
 
     pub fn grants(&mut self, node: usize, claim: &Claim) -> bool {

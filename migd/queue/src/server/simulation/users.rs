@@ -73,6 +73,12 @@ impl World {
     /// Starts the services and adds their routes. The server refuses those that it has.
     pub(super) fn serve(&mut self) {
         for (name, copies, port) in SERVICES {
+            // A server that has lost its database, and is cut off from the copies, makes a second service of this name.
+            if self.life.server.services.all.get(name).is_none_or(|known| known.record.spec.copies != copies)
+                && self.has_lost_database
+            {
+                self.judge.changed_services.insert(name.into(), self.now_ms);
+            }
             let spec = ServiceSpec {
                 name: name.into(),
                 copies,
