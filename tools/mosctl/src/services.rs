@@ -125,7 +125,11 @@ impl Start {
             && self.port.is_none()
             && self.address.is_none();
         let logs = match &self.logs {
-            Some(logs) => folder.join(logs),
+            Some(logs) => {
+                // The start of a copy tells why a folder cannot be written.
+                let _ = std::fs::create_dir_all(logs);
+                folder.join(logs)
+            }
             // It has no clients, and a folder below its own would only hide the log from its user.
             None if is_worker && !private.is_outside => folder.clone(),
             None => private.make()?,

@@ -42,9 +42,10 @@ pub fn reason(reason: Reason) -> (&'static str, &'static str) {
             "larger nodes",
             "its nodes could not take it even if they were idle; `mosq update` asks for less",
         ),
-        Reason::NodesDown => {
-            ("nodes", "the nodes that could take it are down or drained, or their GPUs are out of service")
-        }
+        Reason::NodesDown => (
+            "nodes",
+            "the nodes that could take it are down, drained or closed, or their GPUs are out of service",
+        ),
         Reason::MayHaveRun => {
             ("a check", "the queue's database has lost changes, so it may have run already")
         }

@@ -16,7 +16,10 @@ fn lost(why: &io::Error) -> ApiError {
     ApiError {
         kind: ErrorKind::NodeDown,
         what: "the connection to the queue has ended".into(),
-        why: why.to_string(),
+        why: match why.kind() {
+            io::ErrorKind::UnexpectedEof => "the queue's server has ended, or cannot be reached".into(),
+            _ => why.to_string(),
+        },
         next: "`mosq list` shows whether the request was carried out".into(),
         blockers: Vec::new(),
     }

@@ -75,36 +75,29 @@ impl Checkpoints {
             .spawn()
     }
 
+    /// Takes a checkpoint, and ends the copy with it unless it `runs_on`.
+    pub async fn save(&self, run: &Run, runs_on: bool) -> Result<(), String> {
+        let (program, pid) = (api::beside("migckpt"), run.whole_tree()?.to_string());
+        let words = ["dump", &pid, "--tree", "--tcp-close", "--elsewhere", "--replace", "--to", "image"];
+        let words = words.into_iter().chain(runs_on.then_some("--leave-running"));
+        let words = [program.as_os_str()].into_iter().chain(words.map(OsStr::new));
+        let said = Stream::File("said".into(), OFlag::O_WRONLY | OFlag::O_CREAT | OFlag::O_TRUNC);
+        let plan = Plan {
+            streams: [Stream::Null, said, Stream::Same],
+            ..Plan::of(&run.place.work.owner, words, &self.folder)
+        };
+        match plan.spawn().map_err(|error| error.to_string())?.wait().await.exit.status() {
+            0 => Ok(()),
+            _ => Err(format!("see {}", self.folder.join("said").display())),
+        }
+    }
+
     /// Takes a checkpoint when its time has come. The copy keeps its connections, and a restored one finds them reset.
     pub async fn save_if_due(&self, run: &Run) {
         if Instant::now() < self.due.get() {
             return;
         }
-        let save = async {
-            let (program, pid) = (api::beside("migckpt"), run.whole_tree()?.to_string());
-            let words = [
-                "dump",
-                &pid,
-                "--tree",
-                "--leave-running",
-                "--tcp-close",
-                "--elsewhere",
-                "--replace",
-                "--to",
-                "image",
-            ];
-            let words = [program.as_os_str()].into_iter().chain(words.map(OsStr::new));
-            let said = Stream::File("said".into(), OFlag::O_WRONLY | OFlag::O_CREAT | OFlag::O_TRUNC);
-            let plan = Plan {
-                streams: [Stream::Null, said, Stream::Same],
-                ..Plan::of(&run.place.work.owner, words, &self.folder)
-            };
-            match plan.spawn().map_err(|error| error.to_string())?.wait().await.exit.status() {
-                0 => Ok(()),
-                _ => Err(format!("see {}", self.folder.join("said").display())),
-            }
-        };
-        let failure = save.await.err();
+        let failure = self.save(run, true).await.err();
         if let (false, Some(why)) = (self.has_complained.replace(failure.is_some()), failure) {
             program::tell_user(
                 &run.place,

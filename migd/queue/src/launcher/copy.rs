@@ -415,6 +415,11 @@ impl Copy {
         self.evacuator.take();
     }
 
+    /// The checkpoints from which it is to go on elsewhere, as it cannot move.
+    pub fn checkpoints_for_replacement(&self) -> Option<&Checkpoints> {
+        self.checkpoints.as_ref().filter(|_| self.evacuator.borrow().is_some())
+    }
+
     pub async fn save_if_due(&self, run: &Run) {
         if let Some(checkpoints) = &self.checkpoints {
             checkpoints.save_if_due(run).await;

@@ -452,6 +452,11 @@ impl Launcher {
                 }
             }),
             Order::Echo => self.echoed.notify_waiters(),
+            Order::Run(serial, RunOrder::Signal { signal, .. })
+                if let Some(place) = self.place_of(serial).filter(|place| place.is_in_grace.get()) =>
+            {
+                place.signal_all(signal)
+            }
             Order::Run(serial, order) => {
                 drop(self.runs.borrow().get(&serial).map(|slot| slot.messages.send(Message::Order(order))))
             }

@@ -15,6 +15,8 @@ use std::rc::Rc;
 
 /// What a run has in common with its steps.
 pub struct Place {
+    /// Its processes have been told to end, and its run takes no further order.
+    pub is_in_grace: Cell<bool>,
     pub work: Rc<Work>,
     pub group: Group,
     pub tag: Tag,

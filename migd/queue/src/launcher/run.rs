@@ -95,6 +95,7 @@ impl Run {
             work,
             group,
             tag: super::Tag::new(&launcher.socket, part.placement.number),
+            is_in_grace: Default::default(),
             first: Default::default(),
             gpus: gpus.map_err(io::Error::other)?.into(),
             scratch,
@@ -301,8 +302,15 @@ impl Run {
                 // A copy without its lease must not run for its grace either.
                 let at_once = at_once || self.copy.as_ref().is_some_and(|copy| copy.is_frozen());
                 self.is_cancelled = !at_once;
-                if let Some(copy) = self.copy.as_ref().filter(|_| !at_once) {
+                if let Some(copy) = self.copy.clone().filter(|_| !at_once) {
                     copy.prepare_end().await;
+                    if let Some(checkpoints) = copy.checkpoints_for_replacement() {
+                        // An earlier checkpoint would undo what it has done since, and what it writes at its end.
+                        let is_saved = checkpoints.save(self, false).await.is_ok();
+                        self.stop(Cause::Stopped, is_saved).await;
+                        let _ = checkpoints.prepare(&self.place.work, is_saved).await;
+                        return Some(Cause::Stopped);
+                    }
                 }
                 return Some(self.stop(Cause::Stopped, at_once).await);
             }
@@ -365,6 +373,7 @@ impl Run {
     /// Gives the processes their grace, unless they are to end at once.
     async fn stop(&mut self, cause: Cause, at_once: bool) -> Cause {
         let deadline = Instant::now() + self.launcher.kill_wait;
+        self.place.is_in_grace.set(true);
         if !at_once {
             [libc::SIGTERM, libc::SIGCONT].into_iter().for_each(|signal| self.place.signal_all(signal));
             while Instant::now() < deadline

@@ -113,14 +113,18 @@ impl Server {
         let surplus =
             service.copies.range(wanted + 1..).map(|(_, copy)| copy).filter(|copy| !is_ending(copy));
         let (surplus, uid) = (Vec::from_iter(surplus.map(|copy| copy.job)), service.record.job.owner.uid);
-        // The copies of which a lost database knew may run beyond a cut.
-        let is_unsure = (self.has_found_gap || service.record.job.is_recovered) && self.was_outvoted_lately();
+        let is_unsure = self.is_unsure_of(service);
         let missing =
             Vec::from_iter((1..=wanted).filter(|number| !is_unsure && !service.copies.contains_key(number)));
         for job in surplus {
             self.cancel(job, None, uid);
         }
         missing.into_iter().try_for_each(|number| self.submit_copy(name, number))
+    }
+
+    /// Whether copies of which a lost database knew may run on nodes that have not been heard yet.
+    fn is_unsure_of(&self, service: &Service) -> bool {
+        (self.has_found_gap || service.record.job.is_recovered) && self.was_outvoted_lately()
     }
 
     fn submit_copy(&mut self, name: &str, number: u32) -> Option<()> {
@@ -207,7 +211,8 @@ impl Server {
         let waits = !job.waiting.is_empty() || job.returning().next().is_some();
         self.copy_mut(id).filter(|copy| waits && copy.starts_at_ms <= now_ms)?;
         self.refresh_allowed(id);
-        let (job, service) = (self.jobs.get(id)?, self.services.all.get(name)?);
+        let (job, service) =
+            (self.jobs.get(id)?, self.services.all.get(name).filter(|service| !self.is_unsure_of(service))?);
         let amount = amount(service);
         let has_own_limit = self.rules.queue(job.record.queue()).per_user.mem.is_some();
         let node = match self.is_within_limits(job, amount) {

@@ -66,6 +66,19 @@ pub(super) fn inherit(store: &mut Store, database: &Database, mark: Mark) -> Res
     Ok(Inheritance { meta, jobs: all, reservations, services: store.services()?, mark })
 }
 
+/// Adds to the reason why a database cannot be opened what helps if its file is damaged.
+fn with_advice(error: anyhow::Error, location: &Location) -> anyhow::Error {
+    use rusqlite::ErrorCode::{DatabaseCorrupt, NotADatabase};
+    let code = error.downcast_ref::<rusqlite::Error>().and_then(rusqlite::Error::sqlite_error_code);
+    match (location, code) {
+        (Location::File(path), Some(DatabaseCorrupt | NotADatabase)) => anyhow::anyhow!(
+            "{0} is damaged. Move {0}* aside: running jobs go on, and `mosq restore` then adds those of a backup",
+            path.display()
+        ),
+        _ => error,
+    }
+}
+
 impl Handle {
     /// Starts a server. With PostgreSQL, it serves as long as it has this lock.
     pub async fn start(
@@ -85,7 +98,7 @@ impl Handle {
                     drop(tell.send(Ok(inheritance)));
                     Disk::write_all(store, &to_do, &written);
                 }
-                Err(error) => drop(tell.send(Err(error))),
+                Err(error) => drop(tell.send(Err(with_advice(error, &own.location)))),
             }
         })?;
         let mut deposed = Box::pin(keep_lock(lock, Arc::clone(&cluster)));

@@ -229,7 +229,7 @@ impl Server {
             nodes: Nodes::default(),
             runs: BTreeMap::new(),
             services: Services::new(services, &jobs, &meta),
-            next_serial: meta.epoch << 40,
+            next_serial: recovery::first_serial(meta.epoch, now_ms),
             usage,
             stalls: Stalls::new(),
             disk: disk(meta),
@@ -389,6 +389,7 @@ impl Server {
                 }
                 (Then::Expect(serial, next), _) => drop(self.announce_home(serial, next)),
                 (Then::Open(node), _) => {
+                    self.send_mark(node);
                     self.nodes.set_on_disk(node, self.disk.meta.nodes.contains(&self.nodes[node].name))
                 }
                 (then @ (Then::Retry(..) | Then::Identify(..)), _) => readers.push(then),

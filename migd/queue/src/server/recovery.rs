@@ -19,6 +19,12 @@ use std::sync::Arc;
 /// By so much the count of changes leaps after a gap, as a node that is down may know of more than the others.
 const LEAP: u64 = 1 << 20;
 
+/// The serial after which a server begins. One with an old database may have the epoch of an earlier one until the nodes have told it
+/// of that, so the time keeps their serials apart.
+pub fn first_serial(epoch: u64, unix_ms: u64) -> Serial {
+    (epoch << 40) + (unix_ms % (1 << 36)) * 8
+}
+
 fn index_of(held: &Held) -> u32 {
     held.part.placement.task.index.unwrap_or(0)
 }
@@ -67,7 +73,7 @@ impl Server {
         let meta = &mut self.disk.meta;
         if mark.epoch >= meta.epoch {
             meta.epoch = mark.epoch + 1;
-            self.next_serial = meta.epoch << 40;
+            self.next_serial = first_serial(meta.epoch, self.now_ms);
             self.services.table.version = meta.epoch << 40;
         }
         if mark.changes <= self.inherited_changes {
@@ -109,6 +115,7 @@ impl Server {
 
     /// Makes the server's runs on a node those that its launcher has.
     pub(super) fn compare(&mut self, node: usize, held: Vec<Held>) {
+        self.send_mark(node);
         self.lose_all_but(node, &held);
         for one in held {
             if !self.hear_next_home(one.part.serial, !one.is_expected, one.end.clone()) {
@@ -175,7 +182,8 @@ impl Server {
         if !self.runs.contains_key(&serial) && self.jobs.get(id).is_some_and(is_wanted) {
             self.adopt(node, &held);
         }
-        if self.runs.contains_key(&serial)
+        if held.part.share == 0
+            && self.runs.contains_key(&serial)
             && self.jobs.get(id).is_some_and(|job| job.record.spec.array.is_none())
         {
             self.set_may_have_run(id, false);
@@ -254,7 +262,7 @@ impl Server {
         let mut record = JobRecord {
             id: placement.task.job,
             owner,
-            may_have_run: spec.array.is_some(),
+            may_have_run: spec.array.is_some() || held.part.share > 0,
             spec,
             submit_node: placement.submit_node.clone(),
             submitted_ms: placement.started_ms,

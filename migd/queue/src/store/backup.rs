@@ -43,6 +43,8 @@ struct Merge {
     before: Meta,
     /// The job to which the next tasks belong, if it was taken.
     job: Option<u64>,
+    /// The services of which the database has the end of a copy that runs in the backup. One of them that it lacks was stopped since.
+    known_services: HashSet<String>,
     added: Restored,
 }
 
@@ -95,7 +97,13 @@ impl Store {
             gap: before.gap.map(|gap| Gap { after: gap.after.max(stored.changes), ..gap }),
             ..before.clone()
         };
-        let mut merge = Merge { changes: stored.changes, before, job: None, added: Restored::default() };
+        let mut merge = Merge {
+            changes: stored.changes,
+            before,
+            job: None,
+            known_services: HashSet::new(),
+            added: Restored::default(),
+        };
         self.in_transaction(Some(&meta), |store| {
             loop {
                 match read_item(&mut from)? {
@@ -132,6 +140,12 @@ impl Store {
                         && (present.is_recovered || present.submitted_ms == job.submitted_ms),
                     "the queue has another job {} than the backup. Restore it into an empty database, before any job is submitted",
                     job.id
+                );
+                merge.known_services.extend(
+                    job.copy
+                        .iter()
+                        .filter(|_| job.ended_ms.is_none() && present.ended_ms.is_some())
+                        .map(|of| of.service.clone()),
                 );
                 let is_older = present.may_have_run && gap.is_some_and(|gap| merge.changes > gap.after);
                 if job.is_damaged || !(present.is_recovered || is_older) {
@@ -176,6 +190,8 @@ impl Store {
             // The nodes have had the newer routes, and no copy that runs is ended.
             service.spec.copies = service.spec.copies.max(present.spec.copies);
             service.routes = present.routes;
+        } else if merge.known_services.contains(&service.spec.name) {
+            return Ok(());
         }
         for other in others {
             let is_theirs = other.job.owner.uid != service.job.owner.uid;

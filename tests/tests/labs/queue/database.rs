@@ -92,3 +92,33 @@ fn a_locked_database_is_called_locked() {
     holder.end();
     lab.until("node1", "cd /data; mosq submit --wait true");
 }
+
+#[test]
+fn a_restore_leaves_a_stopped_service_stopped_and_an_old_database_mixes_no_jobs_up() {
+    require_labs!();
+    let lab = cluster(&[]);
+    let start = |name: &str, options: &str| {
+        format!("cd /data; mosctl service start s{name} --on node1 {options} --check none -- sleep {name}")
+    };
+    lab.sh_as(&lab.user(), "node1", &start("1111", "-n 2")).ok();
+    lab.sh_as("daemon", "node1", &start("5555", "")).ok();
+    without_server(&lab, &format!("cp -a {FOLDER} /srv/old"));
+    lab.sh("node1", "mosq backup /data/backup && mosctl service stop s5555 && mosq restore /data/backup")
+        .ok();
+    assert!(!lab.until("node1", "mosq nodes >&2 && mosctl service list").contains("s5555"));
+    lab.sh("node1", "mosctl service restart s1111").ok();
+    without_server(&lab, &format!("rm -r {FOLDER}; cp -a /srv/old {FOLDER}"));
+    lab.until("node1", "[ $(pgrep -cxf 'sleep 1111') = 2 ] && pgrep -u daemon -xf 'sleep 5555'");
+    lab.sh("node1", "mosctl service stop s5555 && [ $(pgrep -cxf 'sleep 1111') = 2 ]").ok();
+}
+
+#[test]
+fn a_damaged_file_is_named_with_what_to_do() {
+    require_labs!();
+    let lab = cluster(&[]);
+    let id = play(&lab, &lab.user(), "start_counter /data --on node2");
+    without_server(&lab, &format!("rm {FOLDER}/queue.db*; seq 9999 >{FOLDER}/queue.db"));
+    lab.sh("node2", "mosq list").complains("queue.db is damaged. Move");
+    lab.sh("node1", &format!("mv {FOLDER}/queue.db* /srv")).ok();
+    play(&lab, &lab.user(), &format!("end_counter /data {id} 1"));
+}

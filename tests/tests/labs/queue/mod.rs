@@ -113,6 +113,17 @@ fn a_process_that_has_left_the_jobs_control_group_ends_with_the_job() {
 }
 
 #[test]
+fn sigkill_ends_the_grace_of_a_cancelled_job() {
+    require_labs!();
+    let lab = cluster(&["queue.kill_wait=1h"]);
+    let id = lab.sh("node1", r#"cd /data; mosq submit sh -c 'trap "touch warned" TERM; touch begun; while :; do sleep 0.1; done'"#).ok();
+    lab.until("node1", "test -e /data/begun");
+    lab.sh("node1", &format!("mosq cancel {id}")).ok();
+    lab.until("node1", "test -e /data/warned");
+    assert_eq!(lab.sh("node1", &format!("mosq cancel -s KILL {id}timeout 100 mosq wait {id}")).status, 137);
+}
+
+#[test]
 fn others_jobs_are_theirs() {
     require_labs!();
     let lab = cluster(&[]);

@@ -44,6 +44,24 @@ fn a_copy_goes_on_from_its_checkpoint_when_its_node_dies() {
 }
 
 #[test]
+fn a_copy_that_cannot_move_goes_on_from_a_last_checkpoint() {
+    let Some(site) = Site::new(3, &["curl"]) else { return };
+    site.root(&format!("mosctl service start web -A 1h --on node2,node3 -- {APP}"));
+    let copy = site.copies("web").remove(0);
+    let client = site.lab.start("node1", &format!("cd /data; exec python3 -Sc 'import socket, time; link = socket.create_connection((\"{}\", {})); open(\"silent\", \"w\"); time.sleep(600)'", text(&copy, "node"), text(&copy, "endpoint").rsplit(':').next().expect("a port")));
+    site.lab.until("node1", "test -e /data/silent");
+    let before = site.ask(&copy);
+    site.root(&format!("mosctl evacuate {}", text(&copy, "node")));
+    let after =
+        site.ask(&site.copies_when("web", |now| is_healthy(&now[0]) && now[0]["node"] != copy["node"])[0]);
+    assert_eq!(
+        (&after[2], after[3].parse::<u32>()),
+        (&before[2], before[3].parse::<u32>().map(|count| count + 1))
+    );
+    drop(client);
+}
+
+#[test]
 fn the_first_of_two_nodes_takes_all_copies_with_the_memory_that_they_need() {
     let Some(site) = Site::new(2, &[]) else { return };
     let grows = "python3 -S -c 'import time; ballast = b\"x\" * (300 << 20); time.sleep(600)'";

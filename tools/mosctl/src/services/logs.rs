@@ -46,7 +46,7 @@ impl Logs {
         };
         let service = super::find(listing, &self.name);
         let service = service.ok_or_else(|| {
-            failed(ErrorKind::Usage, "there is no such service", "see `mosctl service list`")
+            failed(ErrorKind::Usage, "there is no such service", "see `mosctl service list`. For one that has ended, `mosq list --all` has the jobs, and `mosq logs JOB` their logs")
         })?;
         let numbers = self.copy.map_or_else(|| Vec::from_iter(1..=service.wanted.max(1)), |copy| vec![copy]);
         let paths: Option<Vec<PathBuf>> = numbers.into_iter().map(|copy| path(service, copy)).collect();

@@ -24,6 +24,7 @@ pub struct Judge {
     /// When the only copy has last had two starts. Nodes keep their promises to the other one for a while.
     pub rivalled_ms: u64,
     numbers: BTreeMap<u64, TaskId>,
+    serials: BTreeMap<Serial, TaskId>,
     /// When each copy was first started, by the number of its task and its restarts.
     born_ms: BTreeMap<(u64, u32), u64>,
     /// The nodes on which each such start has been.
@@ -56,6 +57,7 @@ impl World {
                     task,
                     "a number is used twice"
                 );
+                assert_eq!(*judge.serials.entry(part.serial).or_insert(task), task, "a serial is used twice");
                 judge.born_ms.entry(start_of(part)).or_insert(self.now_ms);
                 judge.homes.entry(start_of(part)).or_default().insert(node);
                 let is_start = matches!(order, Order::Start(_)) && part.share == 0;

@@ -379,13 +379,14 @@ impl World {
                 self.life.server.jobs.iter().filter(|job| job.record.copy.is_none()).map(|job| job.record.id);
             self.cancel(known.chain(self.judge.accepted.keys().copied()).collect());
         }
-        self.serve();
         for _ in 0..100 {
             self.calm(5000);
             if self.is_idle() {
                 break;
             }
         }
+        self.calm(5000);
+        self.serve();
         self.calm(FIRST_LEASE_MS + 10_000);
         self.judge_end();
     }
