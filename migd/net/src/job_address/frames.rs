@@ -1,7 +1,7 @@
 //! Ethernet frames of a job's address, by packet sockets (packet(7)): those that come while its namespace is closed, and the questions and
 //! announcements of RFC 5227 and RFC 4861.
 
-use super::gate::{LOAD_TYPE, skip_if, verdict};
+use super::gate::{LOAD_TYPE, skip_if, skip_if_arp, verdict};
 use checkpoint::inspect::sockets::own_address::DEVICE;
 use etherparse::icmpv6::NeighborAdvertisementHeader;
 use etherparse::{
@@ -144,7 +144,7 @@ fn send(socket: &OwnedFd, device: u32, bytes: &[u8], frame: &[u8]) -> io::Result
     Ok(sent.map(drop)?)
 }
 
-/// Gets the frames that a closed namespace keeps from its sockets, and those for many receivers.
+/// Gets the frames that a closed namespace keeps from its sockets, those for many receivers, and those of ARP.
 pub struct Tap {
     socket: OwnedFd,
     ip: IpAddr,
@@ -162,7 +162,11 @@ impl Tap {
             libc::SOCK_RAW | libc::SOCK_NONBLOCK,
             (libc::ETH_P_ALL as u16).to_be().into(),
         )?;
+        // The answer to a probe is sent to this device alone.
+        let [load_protocol, take_arp] = skip_if_arp(3);
         let program = [
+            load_protocol,
+            take_arp,
             LOAD_TYPE,
             skip_if(libc::PACKET_HOST, 2),
             skip_if(libc::PACKET_OUTGOING, 1),

@@ -34,6 +34,14 @@ pub const fn skip_if(kind: u8, count: u8) -> Instruction {
     instruction(libc::BPF_JMP | libc::BPF_JEQ, [count, 0], kind as u32)
 }
 
+/// Skips so many instructions if the frame is one of ARP.
+pub const fn skip_if_arp(count: u8) -> [Instruction; 2] {
+    [
+        instruction(libc::BPF_LD | libc::BPF_ABS, [0; 2], (libc::SKF_AD_OFF + libc::SKF_AD_PROTOCOL) as u32),
+        instruction(libc::BPF_JMP | libc::BPF_JEQ, [count, 0], libc::ETH_P_ARP as u32),
+    ]
+}
+
 pub const fn verdict(value: u32) -> Instruction {
     instruction(libc::BPF_RET, [0; 2], value)
 }

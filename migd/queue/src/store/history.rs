@@ -79,7 +79,7 @@ impl History {
     /// Ranges that cover the wanted indices of a job, the first one last.
     fn ranges(&self, job: u64) -> Vec<RangeInclusive<u32>> {
         let Some(all) = self.wanted(job).into_iter().collect::<Option<Vec<_>>>() else {
-            return vec![0..=u32::MAX];
+            return std::iter::once(0..=u32::MAX).collect();
         };
         let indices = || all.iter().flat_map(|some| some.iter());
         match all.iter().map(|some| some.len()).sum::<u64>() <= FEW {

@@ -72,7 +72,7 @@ impl Chaos {
     /// Checks that the job of a line of `accepted` has run as often as it must, and is reported as it has ended.
     fn judge_job(&self, line: &str, entries: &[Value], runs: &str, output: &str) {
         let [id, name, status] = Vec::from_iter(line.split(' '))[..] else { panic!("{line}") };
-        let entry = entries.iter().find(|entry| entry["job"].to_string() == id);
+        let entry = entries.iter().find(|entry| entry["job"].as_u64() == id.parse().ok());
         let state = if status == "0" { "completed" } else { "failed" };
         assert!(entry.is_some_and(|entry| entry["state"] == state), "{line}: {entry:?}\n{runs}");
         assert_eq!(output, name, "{line}");
