@@ -313,7 +313,7 @@ impl Copy {
                 _ => slow = None,
             }
             let is_at_work = |(clients, since): &(BTreeSet<u64>, Instant)| {
-                !clients.is_empty() && since.elapsed() < self.launcher.transfer_limit
+                !clients.is_empty() && since.elapsed() < self.launcher.settings.transfer_limit
             };
             match outcome {
                 _ if is_out() => continue,
@@ -352,7 +352,7 @@ impl Copy {
     /// Tells the proxies to send the copy no more requests, and waits for the end of its connections: up to `limit`, and longer for
     /// transfers. While it waits for those, it takes the requests that no other copy can.
     async fn withdraw(&self, limit: Duration) {
-        let deadline = Instant::now() + self.launcher.transfer_limit;
+        let deadline = Instant::now() + self.launcher.settings.transfer_limit;
         self.away_until.set(deadline + FOR_GOOD);
         // A socket without a descriptor waits to be accepted, or the copy has closed it.
         let has_connections = || {

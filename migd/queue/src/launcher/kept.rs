@@ -35,7 +35,7 @@ pub fn read_ends(folder: &Path) -> Vec<Held> {
 impl Launcher {
     /// Returns whether the value is in the file. `for_good`: it has to outlast a loss of power.
     async fn write(&self, name: &str, value: impl Serialize + Send + 'static, for_good: bool) -> bool {
-        let (folder, path) = (self.state.clone(), self.state.join(name));
+        let (folder, path) = (self.settings.state.clone(), self.settings.state.join(name));
         let write = move || {
             std::fs::create_dir_all(folder)?;
             if for_good {

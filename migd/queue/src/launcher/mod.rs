@@ -160,17 +160,12 @@ impl Slot {
 
 struct Launcher {
     node: String,
-    socket: PathBuf,
-    state: PathBuf,
+    settings: Settings,
     fitness: Fitness,
     available: memory::Available,
     mark: RefCell<Mark>,
-    /// The routes of the last table.
-    routes: RefCell<Vec<Route>>,
-    transfer_limit: Duration,
     groups: Groups,
     images: Images,
-    kill_wait: Duration,
     runs: RefCell<BTreeMap<Serial, Slot>>,
     /// A run has started, or a pulse has come.
     started: Notify,
@@ -184,14 +179,29 @@ struct Launcher {
     pulse: RefCell<Option<Pulse>>,
     /// Those who wait for the end of a move, by PID.
     moves: RefCell<HashMap<i32, oneshot::Sender<Result<(), String>>>>,
-    /// The runs are paused when the node has been cut off for this long, because the server may then start them elsewhere.
-    patience: Duration,
     assured: Cell<Instant>,
     accounts: RefCell<HashMap<(u32, String), Instant>>,
     leases: lease::Requests,
     step_links: StepLinks,
+    routing: RefCell<Routing>,
+}
+
+struct Settings {
+    socket: PathBuf,
+    /// The folder for what is [`kept`].
+    state: PathBuf,
+    transfer_limit: Duration,
+    kill_wait: Duration,
+    /// The runs are paused when the node has been cut off for this long, because the server may then start them elsewhere.
+    patience: Duration,
+}
+
+#[derive(Default)]
+struct Routing {
+    /// The routes of the last table.
+    routes: Vec<Route>,
     /// What the daemon has told of its proxy.
-    proxy: RefCell<ProxyState>,
+    proxy: ProxyState,
 }
 
 /// Runs a launcher.
@@ -216,16 +226,18 @@ pub fn main(arguments: Arguments) -> anyhow::Result<()> {
         let ended = kept::read_ends(&arguments.state).into_iter().map(|held| (held.part.serial, Slot::new(held, None).0));
         let launcher = Rc::new(Launcher {
             node: arguments.node,
-            socket: arguments.socket.clone(),
             mark: read_mark(&arguments.state).into(),
-            state: arguments.state,
+            settings: Settings {
+                socket: arguments.socket.clone(),
+                state: arguments.state,
+                transfer_limit: Duration::from_millis(arguments.transfer_limit_ms),
+                kill_wait: Duration::from_millis(arguments.kill_wait_ms),
+                patience: Duration::from_millis(arguments.node_timeout_ms / 2),
+            },
             fitness: Fitness::new(arguments.shared)?,
             available: memory::Available::default(),
-            routes: RefCell::default(),
-            transfer_limit: Duration::from_millis(arguments.transfer_limit_ms),
             groups: Groups::open(arguments.group).await?,
             images: Images(arguments.images),
-            kill_wait: Duration::from_millis(arguments.kill_wait_ms),
             runs: RefCell::new(ended.collect()),
             started: Notify::new(),
             echoed: Notify::new(),
@@ -234,12 +246,11 @@ pub fn main(arguments: Arguments) -> anyhow::Result<()> {
             is_outdated: Cell::new(false),
             pulse: RefCell::default(),
             moves: RefCell::default(),
-            patience: Duration::from_millis(arguments.node_timeout_ms / 2),
             assured: Cell::new(Instant::now()),
             accounts: RefCell::default(),
             leases: lease::Requests::default(),
             step_links: StepLinks::default(),
-            proxy: RefCell::default(),
+            routing: RefCell::default(),
         });
         let _ = std::fs::remove_file(&arguments.socket);
         let listener = UnixListener::bind(&arguments.socket)?;
@@ -317,7 +328,7 @@ impl Launcher {
             FromDaemon::Pulse(pulse) => self.take_pulse(*pulse),
             FromDaemon::Leased(number, is_granted) => self.leases.answer(number, is_granted),
             FromDaemon::Proxy(state) => {
-                self.proxy.replace(state.clone());
+                self.routing.borrow_mut().proxy = state.clone();
                 self.send(Report::Proxy(state));
             }
             FromDaemon::Moved(pid, outcome) => {
@@ -376,7 +387,7 @@ impl Launcher {
     }
 
     fn must_pause(&self) -> bool {
-        self.assured.get().elapsed() > self.patience
+        self.assured.get().elapsed() > self.settings.patience
     }
 
     async fn serve_server(self: Rc<Self>, epoch: u64, stream: UnixStream) -> io::Result<()> {
@@ -404,7 +415,7 @@ impl Launcher {
             self.runs.borrow().values().map(held).collect(),
             self.mark.borrow().clone(),
         ));
-        self.send(Report::Proxy(self.proxy.borrow().clone()));
+        self.send(Report::Proxy(self.routing.borrow().proxy.clone()));
         let (mut work, mut duty) = (None, None);
         link::exchange(stream, outgoing, |order| {
             if is_current.strong_count() > 0 {
@@ -420,7 +431,7 @@ impl Launcher {
             Order::Work(new) => *work = Some(Rc::from(new)),
             Order::Duty(new) => *duty = Some(new),
             Order::Table(table) => {
-                self.routes.replace(table.routes.clone());
+                self.routing.borrow_mut().routes = table.routes.clone();
                 self.tell_daemon(ToDaemon::Table(table));
             }
             Order::Mark(mark) => *self.mark.borrow_mut() = mark,
@@ -479,8 +490,9 @@ impl Launcher {
         let slot = runs.get(&serial)?;
         let with_routes = |(duty, _): &(Rc<Duty>, _)| {
             let routes = self
-                .routes
+                .routing
                 .borrow()
+                .routes
                 .iter()
                 .filter(|route| route.service == duty.service.name)
                 .cloned()

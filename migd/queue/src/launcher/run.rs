@@ -94,7 +94,7 @@ impl Run {
         let place = Rc::new(Place {
             work,
             group,
-            tag: super::Tag::new(&launcher.socket, part.placement.number),
+            tag: super::Tag::new(&launcher.settings.socket, part.placement.number),
             is_in_grace: Default::default(),
             first: Default::default(),
             gpus: gpus.map_err(io::Error::other)?.into(),
@@ -372,7 +372,7 @@ impl Run {
 
     /// Gives the processes their grace, unless they are to end at once.
     async fn stop(&mut self, cause: Cause, at_once: bool) -> Cause {
-        let deadline = Instant::now() + self.launcher.kill_wait;
+        let deadline = Instant::now() + self.launcher.settings.kill_wait;
         self.place.is_in_grace.set(true);
         if !at_once {
             [libc::SIGTERM, libc::SIGCONT].into_iter().for_each(|signal| self.place.signal_all(signal));

@@ -1,6 +1,6 @@
 //! What must hold at each step, and at the end.
 
-use super::launcher::{Launcher, Run};
+use super::launcher::{Launcher, Slot};
 use super::users::{CHAIN, SERVICES};
 use super::{CPUS, NODES, World, address_of};
 use crate::link::{Order, Part, RunOrder, Serial, Table};
@@ -37,7 +37,7 @@ fn start_of(part: &Part) -> (u64, u32) {
     (part.placement.number, part.placement.restarts)
 }
 
-fn endpoint_of(node: usize, run: &Run) -> Option<(String, SocketAddr)> {
+fn endpoint_of(node: usize, run: &Slot) -> Option<(String, SocketAddr)> {
     let duty = run.duty.as_ref()?;
     Some((duty.service.name.clone(), SocketAddr::new(address_of(node), duty.port)))
 }
@@ -106,7 +106,8 @@ impl World {
     }
 
     pub(super) fn judge_moment(&mut self) {
-        let is_single = |run: &&Run| run.duty.as_ref().is_some_and(|duty| duty.service.name == SERVICES[0].0);
+        let is_single =
+            |run: &&Slot| run.duty.as_ref().is_some_and(|duty| duty.service.name == SERVICES[0].0);
         if self.launchers.iter().flat_map(Launcher::present).filter(is_single).count() > 1 {
             self.judge.rivalled_ms = self.now_ms;
         }

@@ -12,7 +12,7 @@ use tokio::sync::mpsc;
 /// An end is on the node's disk when it is so old, ms.
 const KEPT_AFTER_MS: u64 = 500;
 
-pub struct Run {
+pub struct Slot {
     pub held: Held,
     /// Absent: it has ended before the launcher's start.
     pub work: Option<Work>,
@@ -26,7 +26,7 @@ pub struct Run {
     pub is_arriving: bool,
 }
 
-impl Run {
+impl Slot {
     pub fn lacks_lease(&self, now_ms: u64) -> bool {
         self.duty.as_ref().is_some_and(|duty| duty.claim.is_some()) && self.lease_ms <= now_ms
     }
@@ -52,7 +52,7 @@ pub enum Change {
 #[derive(Default)]
 pub struct Launcher {
     pub now_ms: u64,
-    pub runs: BTreeMap<Serial, Run>,
+    pub runs: BTreeMap<Serial, Slot>,
     /// The run that is about to leave, with the orders that wait for it.
     pub leaving: Option<(Serial, Change, Vec<RunOrder>)>,
     pub link: Option<Link>,
@@ -68,8 +68,8 @@ pub struct Launcher {
 
 impl Launcher {
     /// The runs whose processes are the job, whether or not they stand still.
-    pub fn present(&self) -> impl Iterator<Item = &Run> {
-        let has_left = |run: &Run| matches!(self.leaving, Some((serial, Change::Taken, _)) if serial == run.held.part.serial);
+    pub fn present(&self) -> impl Iterator<Item = &Slot> {
+        let has_left = |run: &Slot| matches!(self.leaving, Some((serial, Change::Taken, _)) if serial == run.held.part.serial);
         self.runs
             .values()
             .filter(move |run| run.held.end.is_none() && !run.held.is_expected && !has_left(run))
@@ -80,7 +80,7 @@ impl Launcher {
     }
 
     /// Those that are neither paused nor frozen.
-    pub fn running(&self) -> impl Iterator<Item = &Run> {
+    pub fn running(&self) -> impl Iterator<Item = &Slot> {
         self.present()
             .filter(|run| !run.lacks_lease(self.now_ms) && (run.duty.is_some() || !self.must_pause()))
     }
@@ -105,7 +105,7 @@ impl Launcher {
     }
 
     pub fn report_health(&mut self) {
-        let state = |run: &Run| {
+        let state = |run: &Slot| {
             let claim = &run.duty.as_ref()?.claim;
             let health = match (run.lacks_lease(self.now_ms), claim) {
                 (false, _) => Health::Healthy,
@@ -120,7 +120,7 @@ impl Launcher {
     }
 
     fn add(&mut self, part: Part, is_expected: bool) {
-        let run = Run {
+        let run = Slot {
             held: Held { part, ran_ms: 0, is_expected, is_moving: false, end: None },
             work: self.work.clone(),
             duty: self.duty.take(),
@@ -130,7 +130,7 @@ impl Launcher {
             is_arriving: false,
         };
         let (serial, port) = (run.held.part.serial, run.duty.as_ref().map(|duty| duty.port));
-        let has_port = |other: &Run| {
+        let has_port = |other: &Slot| {
             other.held.end.is_none() && other.duty.as_ref().is_some_and(|duty| Some(duty.port) == port)
         };
         let is_taken = self.runs.values().any(has_port);
@@ -156,7 +156,7 @@ impl Launcher {
                 self.send(Report::Described(serial, self.describe(serial).map(Box::new)))
             }
             Order::Copy(serial, CopyOrder::Lease(claim)) => {
-                if let Some(Run { duty: Some(duty), lease_ms, .. }) = self.runs.get_mut(&serial)
+                if let Some(Slot { duty: Some(duty), lease_ms, .. }) = self.runs.get_mut(&serial)
                     && duty.claim.is_some() != claim.is_some()
                 {
                     (duty.claim, *lease_ms) = (claim, self.now_ms + loadsched::services::LEASE_MS);
@@ -215,10 +215,10 @@ impl Launcher {
     }
 
     /// Loses all but what is on the disk. Returns the runs that are gone.
-    pub fn lose_power(&mut self) -> Vec<Run> {
+    pub fn lose_power(&mut self) -> Vec<Slot> {
         let now_ms = self.now_ms;
         let is_lost =
-            |_: &Serial, run: &mut Run| run.held.end.is_none() || now_ms < run.since_ms + KEPT_AFTER_MS;
+            |_: &Serial, run: &mut Slot| run.held.end.is_none() || now_ms < run.since_ms + KEPT_AFTER_MS;
         let lost = self.runs.extract_if(.., is_lost).map(|(_, run)| run).collect();
         self.runs.values_mut().for_each(|run| (run.work, run.duty) = (None, None));
         (self.link, self.leaving) = (None, None);
