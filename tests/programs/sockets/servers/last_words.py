@@ -1,4 +1,4 @@
-"""Two workers talk until they have a direct path. The writer then sends its last bytes, and is killed before the reader takes them."""
+"""Two workers talk until they have a direct path. The writer is killed after its last bytes, before the reader takes them."""
 
 import os
 import pathlib
