@@ -3,7 +3,8 @@
 use crate::exclusive_cpus::Spinners;
 use crate::fork::Side;
 use nix::errno::Errno;
-use nix::fcntl::{Flock, FlockArg};
+use nix::fcntl::{Flock, FlockArg, OFlag, openat};
+use nix::sys::stat::Mode;
 use std::cell::Cell;
 use std::fs::{self, File};
 use std::io;
@@ -32,9 +33,17 @@ pub fn guarded<T>(start: impl FnOnce() -> T) -> T {
     if GUARDS_THREADS.load(Relaxed) && !HAS_LOCK.get() { unchosen(start) } else { start() }
 }
 
-/// Opens the counter for writing, which fails where `/proc/sys` is read-only.
+/// Opens the counter for writing. A container has `/proc/sys` read-only, although the counter is that of its own PID namespace. It is
+/// then opened in a proc file system that is mounted nowhere.
 pub fn open_counter() -> io::Result<File> {
-    File::options().write(true).open(LAST)
+    match File::options().write(true).open(LAST) {
+        Err(error) if error.kind() == io::ErrorKind::ReadOnlyFilesystem => {
+            let (root, flags) =
+                (crate::mounts::new(c"proc").map_err(|_| error)?, OFlag::O_WRONLY | OFlag::O_CLOEXEC);
+            Ok(openat(root, "sys/kernel/ns_last_pid", flags, Mode::empty())?.into())
+        }
+        opened => opened,
+    }
 }
 
 /// Runs `make`, in which the task `maker` makes a task. That gets `pid` if the number is free.
@@ -66,7 +75,7 @@ pub fn skip(beyond: impl Fn(i32) -> Option<i32>) {
     let wanted = || last().ok().and_then(&beyond);
     if wanted().is_some() {
         // If the counter cannot be set, no job can come home with new tasks either.
-        unchosen(|| wanted().map(|last| fs::write(LAST, last.to_string())));
+        unchosen(|| wanted().map(|last| open_counter()?.write_all_at(last.to_string().as_bytes(), 0)));
     }
 }
 

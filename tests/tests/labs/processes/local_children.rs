@@ -205,10 +205,13 @@ fn a_program_in_go_starts_children_away_and_goes_home_for_one_of_another_user() 
 }
 
 #[test]
-fn a_users_job_stays_at_home_if_the_counter_of_pids_is_read_only() {
+fn a_users_children_come_home_although_proc_sys_is_read_only() {
     let lab = still_lab!(2);
     lab.sh("node1", "mount --bind /proc/sys /proc/sys && mount -o remount,bind,ro /proc/sys").ok();
-    lab.sh_as(&lab.user(), "node1", "mosrun --on node2 sh -c 'sleep 2 & wait'").fails(125, "ns_last_pid");
+    // A look at another process needs home.
+    let job = "mosrun --on node2 sh -c 'sleep 2 & sleep 1.5; cat /proc/1/comm >/dev/null; wait $!; echo $?'";
+    assert_eq!(lab.sh_as(&lab.user(), "node1", job).ok(), "0\n");
+    assert!(lab.log("node1").contains("comes home"));
 }
 
 /// Only home may give a program its owner's rights.
