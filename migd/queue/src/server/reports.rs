@@ -36,6 +36,9 @@ impl Server {
                     self.disk.then(Then::Forget(node, serial));
                 }
             }
+            // A stranger may be a later start of this run. The launcher asks again.
+            Report::Run(_, RunReport::Leaves(_))
+                if self.nodes.iter().any(|node| !node.strangers.is_empty()) => {}
             Report::Run(serial, RunReport::Leaves(refusers)) => self.find_home(serial, &refusers),
             Report::Run(serial, RunReport::Stayed(next)) => self.hear_stayed(serial, next),
             Report::Run(serial, RunReport::Arrived) => drop(self.hear_next_home(serial, true, None)),
