@@ -44,7 +44,7 @@ pub fn reason(reason: Reason) -> (&'static str, &'static str) {
         ),
         Reason::NodesDown => (
             "nodes",
-            "the nodes that could take it are down, drained or closed, or their GPUs are out of service",
+            "the nodes that could take it are down or drained, have closed themselves, or have GPUs out of service",
         ),
         Reason::MayHaveRun => {
             ("a check", "the queue's database has lost changes, so it may have run already")

@@ -9,7 +9,10 @@ fn start_away(lab: &Lab, shell: &str, text: &str) -> Running {
     let script = format!("while [ ! -e /srv/jobs/go ]; do :; done\n{text}");
     lab.put("jobs/script", script);
     let running =
-        lab.start_away("away", &format!("cd /srv/jobs && mosrun -J away {shell} script; echo status $?"));
+        lab.start_job("away", &format!("cd /srv/jobs && mosrun -J away {shell} script; echo status $?"));
+    // A move is refused while a wrapper changes the user.
+    lab.until("node1", "pgrep -xf '[a-z]*sh script'");
+    lab.migrate("away", "node2");
     lab.put("jobs/go", b"");
     running
 }
